@@ -74,7 +74,7 @@ FLAGS = {
         "--workload",
     ],
     "invite": ["--address", "--launch", "--revoke"],
-    "join": ["--workers"],
+    "join": ["--remove-service", "--service", "--workers"],
     "logs": [],
     "run": ["--env", "--exclude", "--include", "--min-nodes", "--resume", "--strategy", "--workers"],
     "serve": ["--address", "--stop"],

@@ -11,11 +11,13 @@ import typer
 
 import geartrain
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.output import print_notes
+from geartrain.cli.output import print_notes, print_text
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
-HELP_EPILOG = "Examples:\n\ngeartrain join gt1-MTkyLjE2...\n\ngeartrain join"
+HELP_EPILOG = "Examples:\n\ngeartrain join gt1-MTkyLjE2...\n\ngeartrain join\n\ngeartrain join --service"
+
+_WARNING = "Its launchers and its server can run any code on this machine, as your user."
 
 WorkersFlag = Annotated[
     int | None,
@@ -33,6 +35,10 @@ def join(
         ),
     ] = None,
     workers: WorkersFlag = None,
+    service: Annotated[
+        bool, typer.Option("--service", help="Run in the background and from boot on, as a systemd user unit.")
+    ] = False,
+    remove_service: Annotated[bool, typer.Option("--remove-service", help="Stop and delete that unit.")] = False,
 ) -> None:
     """Let this machine help with every job of a pool, until Ctrl-C or SIGTERM.
 
@@ -43,6 +49,11 @@ def join(
 
     from geartrain.pool.machine import Machine
 
+    if remove_service:
+        if invite or service or workers is not None:
+            raise ConfigurationError("--remove-service takes no invite and no other option")
+        _remove_service()
+        return
     server = geartrain.JobServer()
     loaded = server.machine_invite() if not invite else geartrain.Invite.load(" ".join(invite))
     if loaded is None:
@@ -55,13 +66,37 @@ def join(
         if not server.serves(loaded):  # the server's machine keeps its own invite
             loaded.write(server.invite_path)
 
+    if service:
+        _install_service(loaded, workers)
+        remember()
+        return
     machine = Machine(loaded, workers, _print_with_time, remember)
     print_notes(
         f"Joining the pool at {loaded.address} as {loaded.machine_name}. Ctrl-C leaves it.",
-        "Its launchers and its server can run any code on this machine, as your user.",
+        _WARNING,
     )
     if asyncio.run(machine.run()) == signal.SIGINT:
         raise typer.Exit(130)
+
+
+def _install_service(invite: geartrain.Invite, workers: int | None) -> None:
+    from geartrain.pool.service import JoinService
+
+    service = JoinService()
+    warnings = service.install(invite, workers)
+    print_text(f"Installed and started the service {service.name}, which joins the pool as {invite.machine_name}.")
+    print_notes(
+        _WARNING,
+        *warnings,
+        f"`journalctl --user -u {service.name}` shows its output, and `geartrain join --remove-service` removes it.",
+    )
+
+
+def _remove_service() -> None:
+    from geartrain.pool.service import JoinService
+
+    service = JoinService()
+    print_text(f"Removed the service {service.name}." if service.remove() else "This machine has no service to remove.")
 
 
 def _print_with_time(line: str) -> None:
