@@ -78,7 +78,7 @@ FLAGS = {
     "logs": [],
     "run": ["--env", "--exclude", "--include", "--min-nodes", "--resume", "--strategy", "--workers"],
     "serve": ["--address", "--stop"],
-    "status": ["--json"],
+    "status": ["--json", "--web"],
     "doctor": [
         "--cluster-out",
         "--device",

@@ -28,6 +28,7 @@ CLI_ONLY = {
     "stop",
     "trust",
     "verbose",
+    "web",
 }
 """Flags that need no Python parameter: results have methods for output, and callers pass their own code."""
 
