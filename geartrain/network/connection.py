@@ -118,15 +118,19 @@ async def connect(invite: Invite, *, name: str, echo: bool = True) -> ServerConn
     attempts: dict[str, asyncio.Task[ServerConnection]] = {}
     try:
         while True:
+            was_searching = finder.is_searching  # read first, or its answer could arrive unnoticed
             address = next((address for address in finder.candidates() if address not in attempts), None)
             if address is None:
                 finder.search()
             else:
                 attempts[address] = asyncio.create_task(_connect_to(address, invite, name, echo))
             pending = [attempt for attempt in attempts.values() if not attempt.done()]
-            if not pending:
+            if pending:
+                await asyncio.wait(pending, timeout=_HEAD_START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            elif finder.last_working is None and (was_searching or finder.is_searching):
+                await asyncio.sleep(_HEAD_START_SECONDS)  # a first failure may end the caller, so it must be certain
+            else:
                 raise _failure_of_all(invite, attempts)
-            await asyncio.wait(pending, timeout=_HEAD_START_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             for address, attempt in attempts.items():
                 if attempt.done() and (attempt.exception() is None or type(attempt.exception()) is InviteRevokedError):
                     finder.last_working = address

@@ -45,6 +45,7 @@ class ServerFinder:
         self._invite = invite
         self._found: Sequence[str] = ()
         self._next_search = -math.inf
+        self._search: threading.Thread | None = None
 
     def candidates(self) -> list[str]:
         """Return the addresses to try, the most promising first."""
@@ -56,7 +57,13 @@ class ServerFinder:
         host, _ = split_address(self._invite.address)
         if is_discovery_enabled() and not is_loopback(host) and time.monotonic() >= self._next_search:
             self._next_search = time.monotonic() + _REPEAT_SECONDS
-            threading.Thread(target=self._ask, name="mDNS", daemon=True).start()
+            self._search = threading.Thread(target=self._ask, name="mDNS", daemon=True)
+            self._search.start()
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether `candidates` may still grow."""
+        return self._search is not None and self._search.is_alive()
 
     def _ask(self) -> None:
         import zeroconf

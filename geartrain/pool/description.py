@@ -86,5 +86,5 @@ class Describer:
         return self._hardware.replace(address=address, route="relay", link_speed=self._link_speed)
 
     def _measure_link(self) -> None:
-        with suppress(RunError):
+        with suppress(RunError, RuntimeError):  # the second is from a channel that closes as `join` ends
             self._link_speed = probe_server_link(self._invite, _PROBE_BYTES, _PROBE_SECONDS).bandwidth

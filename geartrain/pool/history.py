@@ -49,7 +49,7 @@ class RecentJob(Message):
         return "interrupted" if self.exit_code in (75, 129, 130, 143) else f"failed ({self.exit_code})"
 
 
-class JobHistory(BaseModel):
+class HistoryFile(BaseModel):
     """The content of the file, oldest first."""
 
     jobs: list[RecentJob]
@@ -58,7 +58,7 @@ class JobHistory(BaseModel):
 def read_history(folder: Path) -> list[RecentJob]:
     """Return the jobs that a pool's folder knows, oldest first. Raises `ConfigurationError`."""
     path = folder / "history.json"
-    return POOL.read(path, JobHistory, remedy="delete it; it only lists recent jobs").jobs if path.exists() else []
+    return POOL.read(path, HistoryFile, remedy="delete it; it only lists recent jobs").jobs if path.exists() else []
 
 
 def add_to_history(folder: Path, job: RecentJob) -> None:
@@ -66,7 +66,7 @@ def add_to_history(folder: Path, job: RecentJob) -> None:
     with suppress(OSError, GeartrainError), FileLock(folder / "history.lock"):
         jobs = read_history(folder)
         if all(known.id != job.id for known in jobs):
-            write_private_file(folder / "history.json", POOL.dump(JobHistory(jobs=[*jobs, job][-MAX_JOBS:])))
+            write_private_file(folder / "history.json", POOL.dump(HistoryFile(jobs=[*jobs, job][-MAX_JOBS:])))
 
 
 async def report_job(

@@ -32,7 +32,7 @@ class Sighting(Message):
         return cls(time=now - heartbeat.age, version=heartbeat.header.release, description=description)
 
 
-class Roster(BaseModel):
+class RosterFile(BaseModel):
     """The content of the file."""
 
     machines: dict[str, Sighting]
@@ -55,12 +55,12 @@ def read_roster(folder: Path) -> dict[str, Sighting]:
     """Return the sightings in a pool's folder. Raises `ConfigurationError`."""
     path = folder / "server" / "machines.json"
     remedy = "delete it; it only says when each machine was last seen"
-    return POOL.read(path, Roster, remedy=remedy).machines if path.exists() else {}
+    return POOL.read(path, RosterFile, remedy=remedy).machines if path.exists() else {}
 
 
 def write_roster(folder: Path, sightings: dict[str, Sighting]) -> None:
     """Replace the sightings in a pool's folder."""
-    write_private_file(folder / "server" / "machines.json", POOL.dump(Roster(machines=sightings)))
+    write_private_file(folder / "server" / "machines.json", POOL.dump(RosterFile(machines=sightings)))
 
 
 def summarize_pool(folder: Path, hardware: MachineDescription, sightings: dict[str, Sighting]) -> PoolSummary:

@@ -156,6 +156,11 @@ def test_machine_finds_its_pool_behind_a_vpn_and_after_a_new_lease(tmp_path, mon
         machines.start("laptop", "join").wait_for("Connected")
         assert "192.168.7.77:4333" in wan.run("laptop", "ss -Htn state established")
 
+        # Another machine gets the old address, and refuses at once. A caller that tries only once must still succeed.
+        wan.run("laptop", "ip address add 192.168.7.2/32 dev lo")
+        outdated = replace(invite, address="192.168.7.2:4333", other_hosts=())
+        assert wan.call("laptop", lambda: asyncio.run(connected_host(outdated))) == "192.168.7.77"
+
         def laptop_row():
             return json.loads(machines.run("desktop", "status", "--json").output)["machines"][1]
 

@@ -338,8 +338,7 @@ def _first_failure(check_by_rank: list[NodeCheck]) -> NodeCheck:
 def _secrets_of(invite: Invite | None) -> list[str]:
     if invite is None:
         return []
-    host, _ = split_address(invite.address)
-    return [invite.token, host.strip("[]")]
+    return [invite.token, *(split_address(address)[0].strip("[]") for address in invite.addresses)]
 
 
 def _describe_setup(redact: Callable[[str], str]) -> dict[str, Any]:
