@@ -11,9 +11,11 @@ import os
 import sys
 import time
 import traceback
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from geartrain.common.errors import GeartrainError
 from geartrain.common.logs import log_beside_script
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default
 from geartrain.pool.environment import END_FILE_VARIABLE
@@ -66,13 +68,22 @@ def count_training(*, is_first_process: bool) -> bool:
 
 
 def begin_training(*, is_first_process: bool) -> None:
-    """Set up the log of a pool's script, and say once if a training comes after the job."""
+    """Set up the log of a pool's script, note its seed, and say once if a training comes after the job."""
     global _has_noted_training_alone
     if _end_file() is not None:
         log_beside_script()
+        if is_first_process and not is_started_by_join() and num_finished_trainings() == 0:
+            _note_seed()
     if num_finished_trainings() > 0 and is_first_process and not _has_noted_training_alone:
         _has_noted_training_alone = True
         logger.warning("Other machines help only with a script's first training, so this one runs here alone")
+
+
+def _note_seed() -> None:
+    from geartrain.pool.run_record import RecordFile  # a script that no pool has started need not import the pool
+
+    with suppress(GeartrainError):  # the launcher has said so if the record cannot be written
+        RecordFile.of_script().note_training(os.path.basename(sys.argv[0]))
 
 
 def end_training(ctx: Context, error: BaseException | None, *, is_finished: bool) -> None:

@@ -25,6 +25,7 @@ from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 from geartrain.core.strategy import Strategy
+from geartrain.pool.seeds import script_seed
 
 if TYPE_CHECKING:
     from geartrain.attach.guards.loss_guard import LossGuard
@@ -397,7 +398,7 @@ class StepDriver(LoopObserver):
         position = self.progress.position
         position.restore_generators()
         position.settle_order(self.workers.broadcast(position.order or position.generator_states()), self.step)
-        if divides_batches and self.ctx.rank > 0:
+        if (divides_batches or script_seed() is not None) and self.ctx.rank > 0:  # a pool seeds all workers alike
             reseed(self.ctx.rank, self.step)
         if self.dispatcher.step_hooks.pace is not None:
             self.progress.schedules.check_all_attached("with period_seconds, a slow worker skips steps")

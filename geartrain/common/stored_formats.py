@@ -132,9 +132,9 @@ def _add_trainings(record: dict[str, Any]) -> dict[str, Any]:
     return {**record, "trainings": None}
 
 
-def _add_searched_files(record: dict[str, Any]) -> dict[str, Any]:
-    """Version 2 searched only small files for secrets."""
-    return {**record, "searched": {}}
+def _add_searches_and_seeds(record: dict[str, Any]) -> dict[str, Any]:
+    """Version 2 searched only small files for secrets, and did not seed scripts."""
+    return {**record, "searched": {}, "seed": None, "trained_seeds": {}}
 
 
 CHECKPOINT = StoredFormat(description="checkpoint", oldest=8)
@@ -161,5 +161,5 @@ STATE_FOLDER = StoredFormat(description="strategy state")
 POOL = StoredFormat(description="pool file")
 """The credentials of a pool's server, the note about its process, and its lists of machines and recent jobs."""
 
-LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings, _add_searched_files))
+LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings, _add_searches_and_seeds))
 """What `geartrain run` remembers of a working folder."""

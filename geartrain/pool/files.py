@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import os
 import shutil
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +20,6 @@ from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, FileContent, Mani
 _MAX_SNAPSHOT_BYTES = 2**26
 _PARALLEL_REQUESTS = 16
 _RETRY_SECONDS = 5.0
-_KEEP_SECONDS = 14 * 24 * 3600
-_MANIFEST_FILE = ".geartrain-manifest.json"
 
 
 class KnownHash(BaseModel):
@@ -102,7 +99,6 @@ class FileCache:
         self._slots = asyncio.Semaphore(_PARALLEL_REQUESTS)
         self._num_requests = 0
         self._last_answered = 0  # the number of the newest request that has an answer
-        folder.mkdir(exist_ok=True)
 
     def path(self, content: FileContent) -> Path:
         """Return where a content is, once it has been fetched."""
@@ -113,7 +109,7 @@ class FileCache:
         names = {}
         for name, content in files.items():
             try:
-                os.utime(self.path(content))  # see `remove_unused`
+                os.utime(self.path(content))  # see `MachineFolder.make_room`
             except FileNotFoundError:
                 names[content.sha256] = name
         return {name: files[name] for name in names.values()}
@@ -194,46 +190,12 @@ class FileCache:
 
 
 def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
-    """Replace the files of the last job in `folder`. What its script has downloaded or built there stays.
-
-    Raises:
-        RunError: If a link would lead a file out of the folder.
-    """
-    folder.mkdir(parents=True, exist_ok=True)
-    os.utime(folder)
-    record = folder / _MANIFEST_FILE
-    with suppress(OSError, ValueError):
-        for name in Manifest.model_validate_json(record.read_bytes()).files:
-            _remove(_path_inside(folder, name))
-    _remove(record)
-    record.write_bytes(manifest.replace(environment={}, command=("",)).encode())
+    """Copy a job's files into `folder`, which must be empty."""
     for name, content in manifest.files.items():
-        path = _path_inside(folder, name)
+        path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        _remove(path)
         shutil.copyfile(cache.path(content), path)  # not a link, since the script may change it
         path.chmod(0o755 if content.is_executable else 0o644)
-
-
-def remove_unused(folder: Path) -> None:
-    """Delete the entries of `folder` that no job has used for two weeks."""
-    for path in folder.glob("*"):
-        if path.lstat().st_mtime < time.time() - _KEEP_SECONDS:
-            _remove(path)
-
-
-def _path_inside(folder: Path, name: str) -> Path:
-    path = folder / name
-    if not path.parent.resolve().is_relative_to(folder.resolve()):
-        raise RunError("{} would be written outside the job's folder", name)
-    return path
-
-
-def _remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
 
 
 async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nats.aio.msg import Msg
 
-from geartrain.common.errors import ConfigurationError, GeartrainError
+from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
@@ -27,6 +27,7 @@ from geartrain.pool.files import FileSource
 from geartrain.pool.history import report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python
+from geartrain.pool.seeds import JobSeeds
 from geartrain.pool.shipment import Shipment
 from geartrain.pool.speedup import SpeedupMeter
 
@@ -46,16 +47,18 @@ class Launcher:
         say: Shows a line to the user.
     """
 
-    def __init__(self, invite: Invite, shipment: Shipment, say: Callable[[str], None]) -> None:
+    def __init__(self, invite: Invite, shipment: Shipment, say: Callable[[str], None], *, resume: bool) -> None:
         self._request = shipment.request
         self._invite = replace(invite, min_nodes=self._request.min_nodes)
         self._shipment = shipment
         self._say = say
         self._record_file = shipment.record_file
         self._source = FileSource()
-        self._manifest = shipment.create_manifest(self._source)
+        self._resume = resume
+        seeds = JobSeeds.create(self._record_file.read().seed_to_resume(self._request) if resume else None)
+        self._manifest = shipment.create_manifest(self._source, seeds)
         content = self._source.add_bytes(self._manifest.encode())
-        self._offer = JobOffer(id=random_id(), project=self._record_file.path.stem, manifest=content)
+        self._offer = JobOffer(id=random_id(), manifest=content)
 
         self._meter = SpeedupMeter()
         self._record_payload = b""
@@ -74,16 +77,19 @@ class Launcher:
         requests = {subject("*", "request", invite.user): self._handle_request}
         self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
 
-    async def run(self, command: Sequence[str], *, resume: bool) -> int:
+    async def run(self, command: Sequence[str]) -> int:
         """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start."""
         coroutines = [self._connection.run(), self._file_connection.run(), self._answer_requests()]
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
             await self._listen()
-            self._remember_start(resume=resume)
+            try:
+                self._remember_start()
+            except OutputError as error:  # `python` would run the script
+                self._say(f"this run cannot be resumed without its command: {error}")
             with tempfile.TemporaryDirectory() as folder:
                 begin = time.monotonic()
-                code = await self._run_script(list(command), Path(folder), resume)
+                code = await self._run_script(list(command), Path(folder))
                 result = self._meter.describe(time.monotonic() - begin)
             await report_job(self._connection, self._invite, self._offer.id, command, begin, code, result)
             await self._end_offer()
@@ -123,7 +129,7 @@ class Launcher:
         if secrets := self._shipment.describe_secrets():
             self._say(f"not sending {secrets}; see --dry-run")
 
-    async def _run_script(self, command: list[str], folder: Path, resume: bool) -> int:
+    async def _run_script(self, command: list[str], folder: Path) -> int:
         if command[0].endswith(".py"):
             command = [find_python(), *command]
         end_file = folder / "ended"
@@ -131,7 +137,8 @@ class Launcher:
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
         environment.update(self._record_file.script_variables())
-        if resume:
+        environment.update(self._manifest.seeds.variables(folder / "starts"))
+        if self._resume:
             environment[RESUME_VARIABLE] = "1"
         script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
         with ExitStack() as cleanup:
@@ -160,13 +167,14 @@ class Launcher:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._connection.flush(), _CONNECT_SECONDS)
 
-    def _remember_start(self, *, resume: bool) -> None:
+    def _remember_start(self) -> None:
         with self._record_file.edit() as record:
             if record.last_run is None or record.last_run.command != self._request.command:
-                record.is_new_experiment = not resume
+                record.is_new_experiment = not self._resume
             record.last_run = self._request
             record.outputs = self._shipment.outputs
             record.open_run = self._shipment.selection.listing()
+            record.seed = self._manifest.seeds.seed
             record.hashes = self._source.hashes
             record.searched = self._shipment.search.clean
 

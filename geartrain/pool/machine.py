@@ -9,7 +9,7 @@ import shlex
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,8 +27,9 @@ from geartrain.network.connection import InviteRevokedError, PersistentConnectio
 from geartrain.network.invite import Invite
 from geartrain.pool.description import Describer
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
-from geartrain.pool.files import FileCache, remove_unused, unpack
+from geartrain.pool.files import FileCache, unpack
 from geartrain.pool.logs import LogService
+from geartrain.pool.machine_folder import MachineFolder
 from geartrain.pool.messages import JobOffer, Manifest
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
 from geartrain.pool.server import pool_folder
@@ -77,7 +78,8 @@ class Machine:
         self._on_accepted: Callable[[], None] | None = on_accepted
         self._folder = pool_folder() / "machines" / invite.machine_name
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._cache = FileCache(self._folder / "files", self._send_request)
+        self._stored = MachineFolder(self._folder)
+        self._cache = FileCache(self._stored.cache, self._send_request)
         self._job: _Job | None = None
         self._report = MachineReport()
         self._other_version: str | None = None
@@ -114,6 +116,13 @@ class Machine:
                 await self._logs.answer(self._connection)
                 await asyncio.sleep(_REPORT_SECONDS)
             return signals[0]
+        except InviteRevokedError:  # which only the server that the invite pins can cause
+            await self._stop_job()
+            if self._stored.delete_received():
+                self._say("Deleted everything that the pool has sent.")
+            else:
+                self._say(f"Some files that the pool has sent could not be deleted; see {self._folder}")
+            raise
         finally:
             await self._stop_job()
             self._report = MachineReport(has_left=True)
@@ -202,25 +211,32 @@ class Machine:
     async def _help(self, job: _Job) -> None:
         """Run the job's node until its training has ended. After a failure, wait longer each time."""
         backoff = FIRST_BACKOFF_SECONDS
-        folder = self._folder / "jobs" / f"{job.launcher}-{job.offer.project}"
         while True:
             begin = time.monotonic()
-            try:
-                self._report = MachineReport(state="receiving files", job_id=job.offer.id)
-                manifest = await self._receive(job, folder)
-                self._report = MachineReport(state="starting", job_id=job.offer.id)
-                with self._logs.serving(self._folder / "node.log", manifest.environment):
-                    await self._run_node(manifest, folder)
+            problem = await self._try_node(job)
+            if problem is None:
                 self._report = MachineReport()
                 return
-            except (GeartrainError, OSError) as error:
-                problem = str(error)[:_MAX_ERROR_LENGTH]
             if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
                 backoff = FIRST_BACKOFF_SECONDS
             self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
             self._say(f"The node failed, and starts again in {format_duration(backoff)}:\n  {problem}")
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+
+    async def _try_node(self, job: _Job) -> str | None:
+        """Run the node once, in a new folder, and return why it has failed, if it has."""
+        with ExitStack() as cleanup:  # not before an error is described, because it frees space
+            try:
+                self._report = MachineReport(state="receiving files", job_id=job.offer.id)
+                folder = cleanup.enter_context(self._stored.open_job())
+                manifest = await self._receive(job, folder)
+                self._report = MachineReport(state="starting", job_id=job.offer.id)
+                with self._logs.serving(self._stored.log, manifest.environment):
+                    await self._run_node(manifest, folder)
+            except (GeartrainError, OSError) as error:
+                return self._stored.describe_error(error)[:_MAX_ERROR_LENGTH]
+        return None
 
     async def _receive(self, job: _Job, folder: Path) -> Manifest:
         try:
@@ -230,18 +246,17 @@ class Machine:
         missing = self._cache.missing(manifest.files)
         command = redact_secrets(shlex.join(manifest.command), manifest.secret_values)
         self._say(f"{job.launcher_name} runs: {command}")
+        self._stored.make_room(manifest)
         if missing:
             size = format_size(sum(content.size for content in missing.values()))
             self._say(f"Receiving {len(missing)} of {len(manifest.files)} file(s) ({size}).")
         await self._cache.fetch(missing)
-        # A thread cannot be cancelled, and the next job must not unpack at the same time.
+        # A thread cannot be cancelled, and must not write while the folder is deleted.
         unpacking = asyncio.create_task(asyncio.to_thread(unpack, manifest, self._cache, folder))
         try:
             await asyncio.shield(unpacking)
         finally:
             await asyncio.wait([unpacking])
-        remove_unused(self._folder / "files")
-        remove_unused(self._folder / "jobs")
         return manifest
 
     async def _run_node(self, manifest: Manifest, folder: Path) -> None:
@@ -250,15 +265,15 @@ class Machine:
             command[0] = find_python()
         elif command[0].endswith(".py"):
             command.insert(0, find_python())
-        end_file = self._folder / "ended"
-        end_file.unlink(missing_ok=True)
+        end_file = folder.with_name(f"{folder.name}.ended")
         environment = os.environ | manifest.environment
         environment |= script_environment(environment, end_file=end_file, strategy=manifest.strategy)
+        environment |= manifest.seeds.variables(folder.with_name(f"{folder.name}.starts"))
         environment.update(GEARTRAIN_JOIN=str(self._folder / "invite"), PYTHONUNBUFFERED="1", PWD=str(folder))
         environment.pop("GEARTRAIN_MAIN", None)
         environment.pop(RESUME_VARIABLE, None)
 
-        log_path = self._folder / "node.log"
+        log_path = self._stored.log
         num_workers = self._num_workers or default_num_workers(command)
         with log_path.open("wb") as log:
             script = ScriptProcesses(command, environment, num_workers, folder=folder, log=log)

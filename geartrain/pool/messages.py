@@ -8,6 +8,7 @@ from pydantic import AfterValidator, Field, NonNegativeInt
 
 from geartrain.common.job_record import Identifier, Message
 from geartrain.common.redaction import secret_values
+from geartrain.pool.seeds import JobSeeds
 
 CHUNK_BYTES = 2**18
 
@@ -43,6 +44,7 @@ class Manifest(Message):
     files: dict[Annotated[str, AfterValidator(check_relative_path)], FileContent]
     environment: dict[str, str] = Field(default_factory=dict)
     strategy: str | None = None
+    seeds: JobSeeds = JobSeeds()
 
     @property
     def secret_values(self) -> list[str]:
@@ -54,12 +56,10 @@ class JobOffer(Message):
     """The heartbeat of a launcher.
 
     Attributes:
-        project: Identifies the launcher's working folder. Its jobs share a folder on each machine.
         has_ended: Whether the machines should stop their nodes.
     """
 
     id: Identifier
-    project: Identifier
     manifest: FileContent
     has_ended: bool = False
 

@@ -24,9 +24,11 @@ from geartrain.common.stored_formats import LAST_RUN
 from geartrain.common.user_folders import cache_folder
 from geartrain.pool.environment import RUN_VARIABLE
 from geartrain.pool.files import KnownHash
+from geartrain.pool.seeds import script_seed
 from geartrain.pool.selection import FileListing
 from geartrain.pool.server import pool_folder
 
+_MAX_SEEDS = 200
 _REMEDY = "restore it, or delete it and use `geartrain run --resume SCRIPT`, which looks for the script's checkpoints"
 
 
@@ -69,6 +71,8 @@ class LastRunRecord(BaseModel, extra="forbid"):
         open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
             last alive at the modification time of the record.
         searched: The `SecretSearch.clean` of the last run.
+        seed: The `JobSeeds.seed` of the last run.
+        trained_seeds: That of the last run which got as far as training, by its command's hash and its script's name.
         trainings: In their order. None if a record of format 1 has them in another file; use `read_trainings`.
     """
 
@@ -78,7 +82,14 @@ class LastRunRecord(BaseModel, extra="forbid"):
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}
     searched: dict[str, str] = {}
+    seed: int | None = None
+    trained_seeds: dict[str, int] = {}
     trainings: list[NotedTraining] | None = []
+
+    def seed_to_resume(self, request: RunRequest) -> int | None:
+        """Return the seed of the run whose checkpoint a request continues. A later run may have failed before that."""
+        keys = [request.command_hash, *map(os.path.basename, request.command)]
+        return next((self.trained_seeds[key] for key in keys if key in self.trained_seeds), self.seed)
 
     def read_trainings(self) -> list[NotedTraining]:
         """Return `trainings`. Call in the script, since format 1 named their file after the script's own folder."""
@@ -122,6 +133,16 @@ class RecordFile:
     def script_variables(self) -> dict[str, str]:
         """Return the environment for `of_script`."""
         return {RUN_VARIABLE: f"{self.command_hash}:{self.path}"}
+
+    def note_training(self, script: str) -> None:
+        """Call in a script that begins to train, and so replaces the checkpoints that `--resume` would continue."""
+        seed = script_seed()
+        if seed is None or self.command_hash is None:
+            return
+        with self.edit() as record:
+            noted = dict.fromkeys((self.command_hash, script), seed)
+            earlier = [entry for entry in record.trained_seeds.items() if entry[0] not in noted]
+            record.trained_seeds = dict(earlier[-_MAX_SEEDS:]) | noted
 
     def read(self) -> LastRunRecord:
         """Return the record, or an empty one if there is no file. Raises `ConfigurationError` if it is unreadable."""

@@ -16,6 +16,7 @@ from geartrain.pool.messages import Manifest
 from geartrain.pool.processes import is_python
 from geartrain.pool.run_record import LastRunRecord, RecordFile, RunRequest
 from geartrain.pool.secret_files import SecretSearch
+from geartrain.pool.seeds import JobSeeds
 from geartrain.pool.selection import FileSelection
 
 _LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
@@ -62,13 +63,14 @@ class Shipment:
         self.selection.hold_back_secrets(self.search)
         self.command = self.selection.arguments
 
-    def create_manifest(self, source: FileSource) -> Manifest:
+    def create_manifest(self, source: FileSource, seeds: JobSeeds) -> Manifest:
         """Offer the files through `source`, and return their list."""
         return Manifest(
             command=tuple(self.command),
             files=source.add_files(self.selection.files, self._known_hashes),
             environment=self.variables,
             strategy=self.request.strategy,
+            seeds=seeds,
         )
 
     def find_outputs(self, record: LastRunRecord, until_ns: float = math.inf) -> dict[str, int]:

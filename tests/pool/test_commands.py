@@ -16,16 +16,20 @@ from tests.pool.machines import Machines
 
 # It needs no PyTorch. On the main node, it waits for the file "stop".
 SCRIPT = """
-import json, os, pathlib, subprocess, sys, time
+import json, os, pathlib, random, subprocess, sys, time
+draws = f"draws {random.random()} {hash('cat')};"
 is_main = "GEARTRAIN_MAIN" in os.environ
 if not is_main:
+    assert not os.path.exists("cache")
+    pathlib.Path("cache").touch()
     import helper_package
     child = subprocess.Popen(["sleep", "600"], start_new_session=True)
     seen = {"pids": [os.getpid(), child.pid], "arguments": sys.argv[1:], "environment": dict(os.environ)}
+    seen["draws"] = draws
     pathlib.Path(os.environ["SEEN"] + ".new").write_text(json.dumps(seen))
     os.rename(os.environ["SEEN"] + ".new", os.environ["SEEN"])
     time.sleep(600)
-print("input:", input(), "resume:", os.environ.get("GEARTRAIN_RESUME"), flush=True)
+print("input:", input(), "resume:", os.environ.get("GEARTRAIN_RESUME"), draws, flush=True)
 while not os.path.exists("stop"):
     time.sleep(0.02)
 os.remove("stop")
@@ -93,6 +97,7 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         wait_until(seen_path.exists)
         seen = json.loads(seen_path.read_text())
         assert seen["arguments"] == [*arguments, "[redacted]"]
+        assert seen["draws"] in run.output
         stored = [path.read_text() for path in (tmp_path / "laptop-pool").rglob("*") if path.is_file()]
         assert not any(secret in text for secret in (sent, kept) for text in (*stored, join.output, run.output))
         assert [seen["environment"].get(name) for name in ("SENT", "PRIVATE")] == [sent, None]
@@ -105,7 +110,7 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
 
         seen_path.unlink()
         stdin.seek(0)
-        run = machines.start("desktop", "run", "--resume", **variables).wait_for("resume: 1")
+        run = machines.start("desktop", "run", "--resume", **variables).wait_for(f"resume: 1 {seen['draws']}")
         wait_until(seen_path.exists)
         assert join.output.count("Receiving") == 1
         join.process.send_signal(signal.SIGKILL)
@@ -120,6 +125,9 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         join.wait_for("Connected", 2)
         machines.run("desktop", "invite", "--revoke", "laptop")
         join.wait(2)
+        assert not [
+            path for path in tmp_path.glob("laptop-pool/machines/*/*") if path.is_dir() or path.suffix == ".log"
+        ]
 
 
 @pytest.mark.emu
@@ -167,7 +175,10 @@ def test_train_on_the_pool_reads_its_config_file(tmp_path):
         run.wait(75)
         join.wait_for("has ended")
         assert list(tmp_path.glob("desktop/run/checkpoints/step-*"))
-        assert not list(tmp_path.glob("laptop-pool/**/run"))
+        assert not list(tmp_path.glob("laptop-pool/machines/*/jobs"))
+        assert list(tmp_path.glob("laptop-pool/machines/*/files/*"))
+        machines.run("laptop", "join", "--clean")
+        assert not list(tmp_path.glob("laptop-pool/machines/*/files/*"))
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 
 import pytest
 from hypothesis import given
@@ -12,7 +13,7 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import RunError
 from geartrain.pool import files as files_module
-from geartrain.pool.files import FileCache, FileSource, remove_unused, unpack
+from geartrain.pool.files import FileCache, FileSource, unpack
 from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, Manifest
 
 HOSTILE_NAMES = ["../x", "a/../../x", "/etc/x", "//x", "", ".", "..", "a/", "a//b", "a/./b", "a\0", "..\\x", "a\x1b[2J"]
@@ -39,6 +40,8 @@ def transfer(source, manifest, root, loss=0.0):
         if generator.random() >= loss:
             asyncio.get_running_loop().call_later(generator.random() / 100, cache.handle_answer, source.answer(request))
 
+    (root / "cache").mkdir(exist_ok=True)
+    shutil.rmtree(root / "job", ignore_errors=True)
     cache = FileCache(root / "cache", send)
     asyncio.run(cache.fetch(manifest.files))
     unpack(manifest, cache, root / "job")
@@ -73,19 +76,18 @@ def test_files_arrive_despite_lost_messages_and_only_changes_are_sent_again(
     assert [os.access(tmp_path / "job" / name, os.X_OK) for name in ("train.py", "copy.py")] == [True, False]
 
     (tmp_path / "job" / "data" / "é 1").write_text("changed by the script")
-    (tmp_path / "job" / ".download").touch()
     (project / "train.py").write_text("lr = 2")
     (project / "copy.py").unlink()
     source, manifest = offer(project, source.hashes)
     assert transfer(source, manifest, tmp_path) == {manifest.files["train.py"].sha256}
     assert contents(tmp_path / "job") == contents(project)
-    assert (tmp_path / "job" / ".download").exists()
 
 
 def test_interrupted_download_continues_in_the_next_job(project, tmp_path):
     source, manifest = offer(project)
     large = {"large": max(manifest.files.values(), key=lambda content: content.size)}
     offsets = []
+    (tmp_path / "cache").mkdir()
 
     async def fetch(lost_offset):
         async def send(payload):
@@ -142,29 +144,3 @@ def test_accepted_name_is_below_the_folder(name):
     except ValidationError:
         return
     assert os.path.normpath(os.path.join("/job", name)) == f"/job/{name}"
-
-
-def test_links_do_not_lead_out_of_the_folder(project, tmp_path):
-    outside = tmp_path / "outside"
-    outside.mkdir()
-    (outside / "mine").write_text("mine")
-    (tmp_path / "job").mkdir()
-    for name in ("train.py", ".geartrain-manifest.json"):
-        (tmp_path / "job" / name).symlink_to(outside / "mine")
-    transfer(*offer(project), tmp_path)
-    (tmp_path / "job" / "data").rename(tmp_path / "moved")
-    (tmp_path / "job" / "data").symlink_to(outside)
-    with pytest.raises(RunError, match="outside"):
-        transfer(*offer(project), tmp_path)
-    assert list(contents(outside).values()) == [b"mine"]
-
-
-def test_files_that_no_job_has_used_for_long_are_deleted(project, tmp_path):
-    transfer(*offer(project), tmp_path)
-    (tmp_path / "cache" / "unused").touch()
-    for path in (tmp_path / "cache").iterdir():
-        os.utime(path, (0, 0))
-    source, manifest = offer(project)
-    transfer(source, manifest, tmp_path)
-    remove_unused(tmp_path / "cache")
-    assert {path.name for path in (tmp_path / "cache").iterdir()} == {file.sha256 for file in manifest.files.values()}

@@ -10,6 +10,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.pool import secret_files, selection
 from geartrain.pool.files import FileSource
 from geartrain.pool.run_record import RunRequest
+from geartrain.pool.seeds import JobSeeds
 from geartrain.pool.shipment import Shipment
 from tests.pool.test_selection import create
 
@@ -32,7 +33,7 @@ def ship(*arguments, **options):
 def test_secret_argument_travels_only_with_its_variable(monkeypatch):
     monkeypatch.setenv("HF_TOKEN", TOKEN)
     shipment = ship("--login", TOKEN)
-    assert TOKEN.encode() not in shipment.create_manifest(FileSource()).encode()
+    assert TOKEN.encode() not in shipment.create_manifest(FileSource(), JobSeeds()).encode()
     assert "--env" in shipment.advise("HTTPError: 401")[0]
     assert ship("--login", TOKEN, variables=["HF_TOKEN"]).command == ["train.py", "--login", TOKEN]
 

@@ -39,6 +39,7 @@ def join(
         bool, typer.Option("--service", help="Run in the background and from boot on, as a systemd user unit.")
     ] = False,
     remove_service: Annotated[bool, typer.Option("--remove-service", help="Stop and delete that unit.")] = False,
+    clean: Annotated[bool, typer.Option("--clean", help="Only delete what pools have sent to this machine.")] = False,
 ) -> None:
     """Let this machine help with every job of a pool, until Ctrl-C or SIGTERM.
 
@@ -49,6 +50,11 @@ def join(
 
     from geartrain.pool.machine import Machine
 
+    if clean:
+        if invite or service or remove_service or workers is not None:
+            raise ConfigurationError("--clean takes no invite and no other option")
+        _delete_received()
+        return
     if remove_service:
         if invite or service or workers is not None:
             raise ConfigurationError("--remove-service takes no invite and no other option")
@@ -97,6 +103,16 @@ def _remove_service() -> None:
 
     service = JoinService()
     print_text(f"Removed the service {service.name}." if service.remove() else "This machine has no service to remove.")
+
+
+def _delete_received() -> None:
+    from geartrain.pool.machine_folder import machine_folders
+    from geartrain.pool.server import pool_folder
+
+    for folder in machine_folders(pool_folder()):
+        if not folder.delete_received():
+            raise ConfigurationError("some files in {} could not be deleted", folder.path)
+    print_notes("This machine holds no files of any job now.")
 
 
 def _print_with_time(line: str) -> None:

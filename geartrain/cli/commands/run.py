@@ -122,7 +122,7 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
     from geartrain.pool.launcher import Launcher
 
     command, shipment = _prepare(request, resume=resume)  # it fails before a server is started
-    return asyncio.run(Launcher(_launching_invite(), shipment, _say).run(command, resume=resume))
+    return asyncio.run(Launcher(_launching_invite(), shipment, _say, resume=resume).run(command))
 
 
 def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]:

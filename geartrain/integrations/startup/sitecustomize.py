@@ -1,7 +1,8 @@
 """Python imports this file at its start under `geartrain run`, in the script and in every interpreter that it starts.
 
 When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged`.
-Nothing else is imported before one of them is called. The interpreter may be an old one, without geartrain.
+When `random`, NumPy or PyTorch is imported, its global generator is seeded; see `geartrain.pool.seeds`.
+Nothing else is imported before a method is called. The interpreter may be an old one, without geartrain.
 An import never fails here: if a release lacks one of the methods, the other handlers refuse to train with it.
 """
 
@@ -31,6 +32,46 @@ _TRAINER_METHODS = {
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 
+_RANDOM_MODULES = ("random", "numpy.random", "torch")
+_seeds: dict[str, int] = {}  # of those that have not been imported yet
+
+
+def _choose_seeds() -> None:
+    """Give a program's n-th start the same seeds on every machine and worker, and other starts different ones.
+
+    With one seed for all interpreters, the runs of a shell loop or the processes of a pool would repeat each other.
+    """
+    seed, _, folder = os.environ.get("GEARTRAIN_SEED", "").partition(":")
+    if not folder:
+        return
+    import zlib
+
+    name = os.path.basename(getattr(sys, "argv", [""])[0])
+    words = getattr(sys, "orig_argv", [])
+    if name == "-m" and words:
+        name = words[-len(sys.argv)]
+    program = zlib.crc32(os.fsencode(name))
+    try:
+        with open(os.path.join(folder, f"{program}-{os.environ.get('LOCAL_RANK', '0')}"), "ab", buffering=0) as counter:
+            counter.write(b".")
+            start = counter.tell()
+    except OSError:
+        return
+    for module in _RANDOM_MODULES:
+        _seeds[module] = zlib.crc32(f"{seed} {program} {start} {module}".encode())
+    os.register_at_fork(after_in_child=_seeds.clear)
+    for module in sys.modules.keys() & _seeds.keys():  # a .pth file has imported it
+        _seed(sys.modules[module])
+
+
+def _seed(module: Any) -> None:
+    seed = _seeds.pop(module.__name__)
+    # Not `torch.manual_seed`, which defers a GPU's seed, so that it could replace a state that the script has set.
+    if module.__name__ == "torch" and hasattr(module, "default_generator"):
+        module.default_generator.manual_seed(seed)
+    elif hasattr(module, "getrandbits") or hasattr(module, "RandomState"):  # and is not a script's own random.py
+        module.seed(seed)
+
 
 def _handler(path: str) -> Any:
     module_name, _, name = f"{_HANDLERS}.{path}".rpartition(".")
@@ -58,6 +99,10 @@ def _redirect(owner: type, method: str, handler: str) -> None:
 
 
 def _patch(module: Any) -> None:
+    if module.__name__ in _RANDOM_MODULES:
+        if module.__name__ in _seeds:
+            _seed(module)
+        return
     if module.__name__ == _OPTIMIZER_MODULE:
         module.register_optimizer_step_pre_hook(lambda *_: _handler("plain_loops.check_optimizer_step")())
         return
@@ -71,7 +116,7 @@ class _PatchingFinder:
     """Lets the other finders find a module, and patches it once it has been executed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in _TRAINER_METHODS and name != _OPTIMIZER_MODULE:
+        if name not in _TRAINER_METHODS and name != _OPTIMIZER_MODULE and name not in _seeds:
             return None
         finders: list[Any] = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
         specs = (finder.find_spec(name, path, target) for finder in finders[finders.index(self) + 1 :])
@@ -106,5 +151,6 @@ def _import_hidden_sitecustomize() -> None:
 if __name__ == "sitecustomize":
     if os.environ.get("GEARTRAIN_JOIN") and os.environ.get("GEARTRAIN_MAIN") != "1":
         os.environ["WANDB_MODE"] = "disabled"  # scripts start their tracker first, and this machine has no key
+    _choose_seeds()
     sys.meta_path.insert(0, _PatchingFinder())
     _import_hidden_sitecustomize()
