@@ -274,7 +274,9 @@ class Training:
         output = "\n".join(self._output(node) for node in self._nodes)
         if re.search("^Traceback", output, re.MULTILINE):
             problems.append("a node printed a traceback instead of an error")
-        has_failed = "Error:" in output  # a note may name an error too, but without a colon
+        has_failed = (
+            any(node.exit_code for node in self._nodes) or "Error:" in output
+        )  # the launcher may not have ended
         if fault.kind == "full disk" and has_failed and "No space left" not in " ".join(output.split()):
             problems.append("the error does not say that the disk is full")
         return problems

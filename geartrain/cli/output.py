@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol
 from rich.console import Console
 from rich.text import Text
 
-from geartrain.common.errors import OutputError, TaskError
+from geartrain.common.errors import GeartrainError, OutputError, TaskError
 from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
 if TYPE_CHECKING:
@@ -68,8 +68,9 @@ def print_text(text: str, style: str | None = None) -> None:
 
 
 def print_error(error: Exception) -> None:
-    """Print an error's class and message in red on stderr, without interpreting markup."""
-    message = "\n".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
+    """Print an error in red on stderr, without interpreting markup. Only another library's error needs its class."""
+    problem = str(error) if isinstance(error, GeartrainError) else f"{type(error).__name__}: {error}"
+    message = "\n".join([problem, *getattr(error, "__notes__", ())])
     with suppress(OSError):  # source locations become relative to the working directory, if that still exists
         message = re.sub(rf"(?<= ){re.escape(os.getcwd() + os.sep)}(?=\S+:\d+ in )", "", message)
     stderr_console().print(wrap_text(message), style="red", markup=False, soft_wrap=True)

@@ -45,7 +45,7 @@ def compare(workdir, capsys, **lines):
 def test_exit_during_task_import_is_reported(leave, workdir, capsys):
     code, _, err = compare(workdir, capsys, on_import=leave)
     assert code == 2
-    assert "TaskError: 'own.py' cannot be imported: it exits with status 0" in err
+    assert "'own.py' cannot be imported: it exits with status 0" in err
 
 
 @pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])

@@ -69,9 +69,7 @@ def test_invalid_comparison_is_rejected(args, error_type, named):
 def test_user_error_prints_one_message_with_flags(capsys):
     code, out, err = run_cli(capsys, *BASE, "--count-evaluation")
     assert (code, out) == (2, "")
-    assert unwrapped(err) == (
-        "ConfigurationError: --count-evaluation has no effect without --target-metric or --evaluate-every"
-    )
+    assert unwrapped(err) == ("--count-evaluation has no effect without --target-metric or --evaluate-every")
 
 
 def test_too_few_devices_are_rejected(capsys, workdir):
