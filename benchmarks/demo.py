@@ -54,7 +54,7 @@ COMPARE = "Compare the time to 90 % accuracy on 50 Mbit/s links (simulated)"
 
 STEP_LINE = re.compile(r"step (\d+)/\d+  loss (\S+)")
 RESULT_LINE = re.compile(r"held-out loss (\S+)")
-JOINED_LINE = re.compile(r"Step \d+ has 2 nodes")
+JOINED_LINE = re.compile(r"has joined at step \d+")
 
 PAGE = """
 {% extends "base.html.jinja" %}

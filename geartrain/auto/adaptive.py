@@ -64,6 +64,7 @@ class AdaptiveHooks(SwitchingHooks):
         self._changes: list[StrategyChange] = []
         self._versions: list[int] | None = None  # of the weights, during the first step
         self._has_seen_step = False
+        self._has_warned = False  # of inexact gradients. Not in the checkpoint, so a resumed job says it again
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         exchange = exchange_of(self._first)
@@ -139,6 +140,9 @@ class AdaptiveHooks(SwitchingHooks):
         """Record and log a change in what the replicas send. A single one sends nothing, and so is exact."""
         is_alone = len(record.members) == 1 and record.main.shards.count(0) == 1
         strategy = self._in_layout(rule.EXACT) if is_alone else self.strategy
+        if strategy.effect != "exact" and not self._has_warned and self._rank == 0:
+            self._has_warned = True
+            logger.warning("Four-bit gradients may need a few percent more steps; auto:exact=true avoids them")
         previous = self._changes[-1].strategy if self._changes else str(self._first)
         if str(strategy) == previous:
             return
@@ -149,16 +153,10 @@ class AdaptiveHooks(SwitchingHooks):
         change = StrategyChange(
             step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or default_reason
         )
-        is_first_inexact = change.effect != "exact" and all(earlier.effect == "exact" for earlier in self._changes)
         self._changes.append(change)
         if self._rank > 0:
             return
-        if reason or is_first_inexact:
-            logger.warning("From step %d on, the job uses %s, because %s", step + 1, strategy, change.reason)
-        if is_first_inexact:
-            logger.warning(
-                "Four-bit gradients may need a few percent more steps for the same loss; auto:exact=true avoids them"
-            )
+        logger.info("From step %d on, the job uses %s, because %s", step + 1, strategy, change.reason)
 
     def _weight_versions(self) -> list[int]:
         return [tensor_version(parameter) for parameter in self._parameters]

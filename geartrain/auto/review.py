@@ -129,6 +129,7 @@ class JobReview:
         self._member_times = MemberTimes()
         self._last_trial_step = -math.inf  # of exact gradients
         self._has_hinted = False
+        self._reported_unhelpful: set[str] = set()  # names. The job tries such nodes again and again
 
     def begin_step(self, record: JobRecord, index: int, exchange: Strategy, now: float) -> None:
         """Call when the main node begins a step, also if it repeats it."""
@@ -286,16 +287,25 @@ class JobReview:
         recent_seconds = seconds * fmean(self._recent_steps) / timing.step
         if min(seconds, recent_seconds) > seconds_without:
             reason = f"against about {format_time(seconds_without)} without, so the job continues without for now"
+            is_news = not self._reported_unhelpful.issuperset(member.name for member in others)
+            self._reported_unhelpful.update(member.name for member in others)
         elif (
             len(best) == 1
             and not self._member_times.is_measured(best)
             and self._should_try_alone(record, timing, download)
         ):
             reason = "of which much is waiting, so the job times a few steps without"
+            is_news = False
         else:
             return Decision(recalled=recalled)
         names = ", ".join(member.name for member in others)
-        logger.warning("A step takes %s with %s, %s", format_time(timing.step), names, reason)
+        logger.log(
+            logging.WARNING if is_news else logging.INFO,
+            "A step takes %s with %s, %s",
+            format_time(timing.step),
+            names,
+            reason,
+        )
         standby = tuple(member.id for member in others)
         self._member_times.try_without(standby, seconds)
         last_steps = [timing.step] * _STEPS_TO_LEAVE

@@ -52,11 +52,12 @@ _handler = _StderrHandler()
 
 
 def log_beside_script() -> None:
-    """Show warnings among the output of a user's script, unless it has configured logging itself."""
-    if _package_logger.hasHandlers():
-        return
-    _package_logger.addHandler(_ScriptHandler(logging.WARNING))
-    _package_logger.propagate = False
+    """Show warnings, or with `--verbose` all events, among the output of a user's script, or in its own log."""
+    if _package_logger.level == logging.NOTSET:  # a script's `basicConfig(level=INFO)` means its own messages
+        _package_logger.setLevel(logging.INFO if _VERBOSE_VARIABLE in os.environ else logging.WARNING)
+    if not _package_logger.hasHandlers():
+        _package_logger.addHandler(_ScriptHandler())
+        _package_logger.propagate = False
 
 
 @contextmanager
@@ -64,7 +65,7 @@ def log_to_stderr(verbose: bool) -> Iterator[None]:
     """Show warnings inside this block. With `verbose`, show every message, also those of worker processes."""
     previous_level = _package_logger.level
     previous_propagate = _package_logger.propagate
-    if verbose:
+    if verbose or _VERBOSE_VARIABLE in os.environ:  # as under `geartrain run --verbose`
         os.environ[_VERBOSE_VARIABLE] = "1"
         _install_handler(logging.DEBUG)
     else:

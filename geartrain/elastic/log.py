@@ -1,4 +1,7 @@
-"""Tells the user of a node what happens in its job. As warnings, because a script may show nothing else."""
+"""Tells the user of a node what happens in its job.
+
+What a user would act on is a warning, because a script may show nothing else. The rest needs `--verbose`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import math
 import threading
 import time
 
-from geartrain.common.job_record import JobRecord
+from geartrain.common.job_record import JobRecord, Member
 from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.elastic.protocol import RoundProtocol
 
@@ -26,6 +29,7 @@ class JobLog:
         self._main_id: str | None = None
         self._last_event = 0
         self._members: list[str] = []
+        self._announced: set[str] = set()  # names, because a node that returns from standby has a new ID
         self._loss_step: int | None = None  # of the last loss of a node, until its samples are logged
         self._dropped_samples = 0
         self._notice_times: dict[str, float] = {}
@@ -50,7 +54,9 @@ class JobLog:
         for event in record.events:
             is_own_exit = event.node_id == own_id and event.kind in ("left", "refused")  # its loop says why
             if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
-                logger.warning("Node %s", event)
+                logger.warning("%s", event)
+                if event.kind in ("left", "failed", "late", "evicted"):
+                    self._announced.discard(event.name)
                 if event.kind not in ("refused", "postponed"):
                     self._loss_step = event.step
             self._last_event = max(self._last_event, event.number)
@@ -79,4 +85,17 @@ class JobLog:
             names += f" (this is {own.name})"
         count = expand_plural_markers(f"{len(members)} node(s)")  # a script may have its own log handler
         # The first step of the open round, because nodes notice the change at different steps of it.
-        logger.warning("Step %d has %s: %s", record.step + 1, count, names)
+        logger.info("Step %d has %s: %s", record.step + 1, count, names)
+        for member in record.members[1:]:
+            if member.name not in self._announced:
+                self._announced.add(member.name)
+                logger.warning("%s", _describe_join(record, member))
+
+
+def _describe_join(record: JobRecord, member: Member) -> str:
+    device = f" ({member.device})" if member.device else ""
+    text = f"{member.name}{device} has joined at step {record.step + 1}"
+    share = member.share or member.next_share
+    if record.spec.batch is None or not share:
+        return text
+    return f"{text}, and starts with {100 * len(share) / record.spec.batch:.0f} % of each step"

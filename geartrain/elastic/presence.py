@@ -93,10 +93,11 @@ class MachineDescription(Message):
 
 
 class MachineReport(Message):
-    """The heartbeat of `geartrain join`. `error` says why its node has failed in the job `job_id`."""
+    """The heartbeat of `geartrain join`. Of the job `job_id`, it has `received` a fraction, or has an `error`."""
 
     state: MachineState = "idle"
     job_id: Identifier | None = None
+    received: float | None = Field(default=None, ge=0, le=1)
     error: str | None = None
     has_left: bool = False
     description: MachineDescription = MachineDescription()

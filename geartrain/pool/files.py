@@ -114,13 +114,26 @@ class FileCache:
                 names[content.sha256] = name
         return {name: files[name] for name in names.values()}
 
-    async def fetch(self, files: Mapping[str, FileContent]) -> None:
-        """Download what is missing, however long that takes. Raises `RunError` if a file has another hash."""
-        queue = iter(self.missing(files).items())
+    async def fetch(self, files: Mapping[str, FileContent], on_progress: Callable[[float], None] | None = None) -> None:
+        """Download what is missing, however long that takes. Raises `RunError` if a file has another hash.
+
+        Args:
+            on_progress: Gets the fraction of the missing bytes that has arrived.
+        """
+        missing = self.missing(files)
+        queue = iter(missing.items())
+        total = sum(content.size for content in missing.values())
+        received = 0
+
+        def count(num_bytes: int) -> None:
+            nonlocal received
+            received += num_bytes
+            if on_progress is not None and received < total:
+                on_progress(received / total)
 
         async def work() -> None:
             for name, content in queue:
-                await self._fetch_file(name, content)
+                await self._fetch_file(name, content, count)
 
         await _run_all(work() for _ in range(_PARALLEL_REQUESTS))
 
@@ -139,18 +152,22 @@ class FileCache:
         if future is not None and not future.done():
             future.set_result(data)
 
-    async def _fetch_file(self, name: str, content: FileContent) -> None:
+    async def _fetch_file(self, name: str, content: FileContent, count: Callable[[int], None]) -> None:
         """A large file may take longer than a job, so the next one continues its download."""
         partial = self.path(content).with_suffix(".partial")
         partial.touch()
         missing = range(partial.stat().st_size // CHUNK_BYTES * CHUNK_BYTES, content.size, CHUNK_BYTES)
         offsets = iter(missing)
         unanswered = set()
+        count(missing.start)
 
         async def work(descriptor: int) -> None:
             for offset in offsets:
                 unanswered.add(offset)
-                os.pwrite(descriptor, await self._request(ChunkRequest(sha256=content.sha256, offset=offset)), offset)
+                data = await self._request(ChunkRequest(sha256=content.sha256, offset=offset))
+                written = os.pwrite(descriptor, data, offset)
+                os.pwrite(descriptor, data[written:], offset + written)  # a full disk first only cuts a write short
+                count(len(data))
                 unanswered.remove(offset)
 
         with partial.open("r+b") as file:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -30,13 +31,13 @@ from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_
 from geartrain.pool.seeds import JobSeeds
 from geartrain.pool.shipment import Shipment
 from geartrain.pool.speedup import SpeedupMeter
+from geartrain.pool.transfer_bar import TransferBar
 
 _OFFER_SECONDS = 0.1
 _LISTEN_SECONDS = 0.3  # for the offers of another launcher, and the reports of the machines
 _CONNECT_SECONDS = 1.5
 _PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
 _POLL_SECONDS = 0.05
-_QUIET_SECONDS = 5.0
 _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
 
 
@@ -64,7 +65,10 @@ class Launcher:
         self._record_payload = b""
         self._rival: str | None = None
         self._machines: set[str] = set()
-        self._receiving_since: dict[str, float] = {}
+        self._bar = TransferBar(sys.stderr)
+        self._last_event = 0
+        self._in_job: set[str] = set()  # the machines whose failure the script's own log will mention
+        self._failed: set[str] = set()
         self._said: set[str] = set()
         self._requests = asyncio.Queue[tuple[str, bytes]](maxsize=4096)
         subscriptions = {
@@ -121,13 +125,14 @@ class Launcher:
                 self._rival,
             )
         files = self._manifest.files
+        secrets = self._shipment.describe_secrets()
         if self._machines:
             size = format_size(sum(content.size for content in files.values()))
-            self._say(f"starting here and on {', '.join(sorted(self._machines))}, with {len(files)} file(s) ({size})")
+            line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
+            self._say(f"{line}, without {secrets}; see --dry-run" if secrets else f"{line}; list them with --dry-run")
         else:
-            self._say("starting alone; no other machine of the pool is online yet")
-        if secrets := self._shipment.describe_secrets():
-            self._say(f"not sending {secrets}; see --dry-run")
+            line = "starting alone, because no other machine is online yet"
+            self._say(f"{line}; none will get {secrets}" if secrets else line)
 
     async def _run_script(self, command: list[str], folder: Path) -> int:
         if command[0].endswith(".py"):
@@ -143,7 +148,8 @@ class Launcher:
         script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
         with ExitStack() as cleanup:
             cleanup.callback(script.release)
-            _forward_signals(script, cleanup)
+            cleanup.callback(self._bar.hide)
+            _forward_signals(script, cleanup, before_suspending=self._bar.hide)
             next_offer = 0.0
             while (code := script.poll()) is None:
                 if time.monotonic() >= next_offer:
@@ -151,6 +157,7 @@ class Launcher:
                     self._offer = self._offer.replace(has_ended=end_file.exists())
                     await self._publish_offer()
                     self._read_record()
+                    self._bar.draw()
                     with suppress(OSError):
                         os.utime(self._record_file.path)  # see `LastRunRecord.open_run`
                 await asyncio.sleep(_POLL_SECONDS)
@@ -189,8 +196,11 @@ class Launcher:
 
     def _read_record(self) -> None:
         heartbeat = parse_heartbeat(self._record_payload, JobRecord)
-        if heartbeat is not None and heartbeat.message is not None:
-            self._meter.update(heartbeat.message)
+        if heartbeat is None or (record := heartbeat.message) is None:
+            return
+        self._meter.update(record)
+        self._in_job |= {event.name for event in record.events if event.number > self._last_event}
+        self._last_event = record.events[-1].number if record.events else 0
 
     def _handle_offer(self, message: Msg) -> None:
         heartbeat = parse_heartbeat(message.data, JobOffer)
@@ -207,16 +217,22 @@ class Launcher:
             self._say_once(f"{describe_version_mismatch(heartbeat.header)}; install the same version on both")
             return
         self._machines.add(name)
-        if report.job_id != self._offer.id:
+        is_own_job = report.job_id == self._offer.id
+        self._bar.update(name, report.received if is_own_job else None)
+        if is_own_job and report.error is not None:
+            self._handle_failure(name, report.error)
+        elif name in self._failed:  # it has started again
+            self._failed.remove(name)
+            self._in_job.discard(name)
+
+    def _handle_failure(self, name: str, error: str) -> None:
+        if name in self._failed:
             return
-        if report.error is not None:
-            lines = [f"{name} failed, and will try again; the job continues", report.error]
-            lines += self._shipment.advise(report.error)
-            self._say_once("\n  ".join(lines))
-        elif report.state == "receiving files":
-            since = self._receiving_since.setdefault(name, time.monotonic())
-            if time.monotonic() - since > _QUIET_SECONDS:
-                self._say_once(f"{name} is receiving the files, and will join when it has them")
+        self._failed.add(name)
+        advice = self._shipment.advise(error)
+        if advice or name not in self._in_job:
+            parts = [*map(str.strip, error.splitlines()), *advice]
+            self._say_once(f"{name} failed, and will try again: {'; '.join(parts)}")
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
@@ -237,8 +253,9 @@ class Launcher:
             await asyncio.sleep(0)
 
 
-def _forward_signals(script: ScriptProcesses, cleanup: ExitStack) -> None:
+def _forward_signals(script: ScriptProcesses, cleanup: ExitStack, before_suspending: Callable[[], None]) -> None:
     def suspend(signum: int, frame: object) -> None:
+        before_suspending()
         script.send_signal(signal.SIGSTOP)  # in a session of its own, it would ignore Ctrl-Z
         os.kill(os.getpid(), signal.SIGSTOP)
 

@@ -250,7 +250,7 @@ class Machine:
         if missing:
             size = format_size(sum(content.size for content in missing.values()))
             self._say(f"Receiving {len(missing)} of {len(manifest.files)} file(s) ({size}).")
-        await self._cache.fetch(missing)
+        await self._cache.fetch(missing, self._note_received)
         # A thread cannot be cancelled, and must not write while the folder is deleted.
         unpacking = asyncio.create_task(asyncio.to_thread(unpack, manifest, self._cache, folder))
         try:
@@ -258,6 +258,9 @@ class Machine:
         finally:
             await asyncio.wait([unpacking])
         return manifest
+
+    def _note_received(self, fraction: float) -> None:
+        self._report = self._report.replace(received=fraction)
 
     async def _run_node(self, manifest: Manifest, folder: Path) -> None:
         command = list(manifest.command)

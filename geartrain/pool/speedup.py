@@ -57,9 +57,8 @@ class SpeedupMeter:
         name = record.main.name
         if not self._names:
             return f"{name} trained alone; no other machine took part"
-        machines = f"{len(self._names) + 1} machines"
         if self._shared_steps == 0:
-            return f"{machines}, but {name} took nearly all steps alone"
+            return f"{name} took nearly all steps alone"
 
         def seconds_alone(step_seconds: float) -> float:
             return total_seconds - self._shared_seconds + self._shared_steps * step_seconds
@@ -72,12 +71,13 @@ class SpeedupMeter:
             fast = seconds_alone(predicted)
             usual = fast
         else:
-            return f"{machines}; {name} never trained alone, so the speedup is unknown"
+            return f"{name} never trained alone, so the speedup is unknown"
+        took = format_duration(total_seconds)
         if usual < (1 - _NOISE) * total_seconds:
-            times = f"{format_duration(total_seconds)}, not {format_duration(usual)}"
-            return f"{machines}, but slower than {name} alone ({times})"
+            return f"slower than {name} alone ({took} instead of {format_duration(usual)})"
         if fast < (1 + _NOISE) * total_seconds:
-            return f"{machines}, but not clearly faster than {name} alone"
+            return f"not clearly faster than {name} alone ({took})"
+        speedup = f"{fast / total_seconds:.1f} times as fast as {name} alone"
         if not is_timed:
-            return f"{machines}, at most {fast / total_seconds:.1f} times as fast as {name} alone (estimated)"
-        return f"{machines}, {fast / total_seconds:.1f} times as fast as {name} alone"
+            return f"at most {speedup} (estimated; {took})"
+        return f"{speedup} ({took} instead of {format_duration(fast)})"

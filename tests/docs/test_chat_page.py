@@ -45,7 +45,7 @@ def train_on_both(machines):
     with Machines(machines[0].parent) as pool:
         printed = pool.run("first", *invite, "--address", "127.0.0.1:0").invite
         pool.start("second", *join[:-1], printed).wait_for("Connected")
-        assert "2 machines" in pool.run("first", *train).output
+        assert "has joined" in pool.run("first", *train).output
         pool.run("first", *status)
     assert list(machines[1].iterdir()) == []
 

@@ -39,5 +39,5 @@ def test_commands_of_a_deployment_finish_a_job(tmp_path, node_file):
         machines.start("desktop", *arguments_of("join.sh")).wait_for("Connected")
         machines.start("laptop", *arguments_of(node_file))
         train = ["geartrain", "train", "--task", "examples/my_task.py:task", "--steps", "20", "--out", "runs/mine"]
-        assert "2 machines" in machines.run("desktop", "run", "--min-nodes", "2", *train).output
+        assert "has joined" in machines.run("desktop", "run", "--min-nodes", "2", *train).output
         machines.run("desktop", *arguments_of("status.sh"))

@@ -34,7 +34,7 @@ def test_notebook_reports_the_doctor_two_nodes_and_predictions(workdir):
 
     report = names["report"]
     assert "Traceback" not in report and "gt1-" not in report, report
-    assert "Passed" in report and "has 2 nodes" in report
+    assert "Passed" in report and "has joined" in report
     alone, two_nodes = map(float, re.findall(r"s   held-out loss (\S+)", report))
     assert alone < 5 and two_nodes == pytest.approx(alone, rel=0.02)
     measured, predicted = map(float, re.search(r"measured +(\S+) ms +predicted +(\S+) ms", report).groups())

@@ -27,6 +27,18 @@ def test_a_warning_is_marked_and_has_its_own_line_beside_a_progress_bar(monkeypa
     assert screen.getvalue().splitlines().count("geartrain: Node laptop left") == 1
 
 
+@pytest.mark.parametrize("verbose", [False, True])
+def test_details_need_verbose_even_if_the_script_logs_its_own(verbose, monkeypatch, caplog):
+    logger = logging.getLogger(f"stands_for_geartrain_{verbose}")
+    monkeypatch.setattr(logs, "_package_logger", logger)
+    if verbose:
+        monkeypatch.setenv("GEARTRAIN_VERBOSE", "1")
+    with caplog.at_level(logging.INFO):
+        logs.log_beside_script()
+        logger.info("the job uses ddp")
+    assert bool(caplog.messages) == verbose
+
+
 def test_a_job_that_exits_when_it_finishes_is_not_saved_again():
     adapter = TrainingLoopAdapter("ddp", skip_unused=False)
     adapter.job = mock.Mock(**{"finish.side_effect": SystemExit(75)})

@@ -98,6 +98,7 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         seen = json.loads(seen_path.read_text())
         assert seen["arguments"] == [*arguments, "[redacted]"]
         assert seen["draws"] in run.output
+        assert len(run.log_path.read_text().splitlines()) == 4  # the server, the start, the script and the failure
         stored = [path.read_text() for path in (tmp_path / "laptop-pool").rglob("*") if path.is_file()]
         assert not any(secret in text for secret in (sent, kept) for text in (*stored, join.output, run.output))
         assert [seen["environment"].get(name) for name in ("SENT", "PRIVATE")] == [sent, None]
@@ -145,18 +146,19 @@ def test_machines_behind_nat_help_with_a_script_that_is_interrupted_and_resumed(
         rows = [[float(row % 8 == column) for column in range(8)] for row in range(48)]
         (project / "data.txt").write_text("\n".join(" ".join(map(str, row)) for row in rows))
 
-        run = machines.start("desktop", "run", "--strategy", "ddp", "loop.py", "0.01").wait_for("has 3 nodes")
+        run = machines.start("desktop", "run", "--strategy", "ddp", "loop.py", "0.01").wait_for("has joined", 2)
         run.wait_for("step ", run.output.count("step ") + 5)
         run.process.send_signal(signal.SIGINT)
         run.process.wait()
 
-        run = machines.start("desktop", "run", "--resume").wait_for("has 3 nodes")
+        run = machines.start("desktop", "run", "--resume").wait_for("has joined", 2)
         assert "step 1;" not in run.output
         machines.run("desktop", "invite", "--revoke", "attic")
         joins["attic"].wait(2)
-        run.wait_for("Node attic")
+        run.wait_for("geartrain: attic", 2)
         (project / "stop").touch()
-        assert "3 machines" in run.wait().output
+        assert "alone" in run.wait().log_path.read_text().splitlines()[-1]
+        assert "no other machine took part" not in run.output
         assert joins["laptop"].output.count("Started") == 2
         assert "failed" not in joins["laptop"].output
         assert list(machines.folder("laptop").iterdir()) == []
@@ -170,7 +172,7 @@ def test_train_on_the_pool_reads_its_config_file(tmp_path):
         join = machines.add("desktop", "laptop", "--address", "127.0.0.1:0")
         config = 'task = "digits"\npool = true\nout = "run"\nstrategy = "ddp"\nsteps = 1000000'
         (machines.folder("desktop") / "job.toml").write_text(config)
-        run = machines.start("desktop", "train", "--config", "job.toml").wait_for("has 2 nodes")
+        run = machines.start("desktop", "train", "--config", "job.toml").wait_for("has joined")
         run.process.terminate()
         run.wait(75)
         join.wait_for("has ended")

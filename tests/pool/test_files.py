@@ -43,7 +43,9 @@ def transfer(source, manifest, root, loss=0.0):
     (root / "cache").mkdir(exist_ok=True)
     shutil.rmtree(root / "job", ignore_errors=True)
     cache = FileCache(root / "cache", send)
-    asyncio.run(cache.fetch(manifest.files))
+    fractions = []
+    asyncio.run(cache.fetch(manifest.files, fractions.append))
+    assert fractions == sorted(fractions) and all(0 <= fraction < 1 for fraction in fractions)
     unpack(manifest, cache, root / "job")
     return requested
 

@@ -46,7 +46,7 @@ def test_node_that_left_between_two_records_is_counted():
     record = JobRecord(main_id="a", spec=JobSpec(strategy="ddp"), round_id="r", state_id="s", members=(MAIN,))
     meter = SpeedupMeter()
     meter.update(record.with_event("joined", MAIN, 0).with_event("joined", OTHER, 0).replace(step=9, num_commits=9))
-    assert meter.describe(1.0).startswith("2 machines, but")
+    assert meter.describe(1.0) == "desktop took nearly all steps alone"
 
 
 def test_script_without_training_has_no_verdict():

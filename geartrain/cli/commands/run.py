@@ -17,7 +17,7 @@ from geartrain.cli.commands.join import WorkersFlag
 from geartrain.cli.output import print_json
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.redaction import redact_arguments
-from geartrain.common.terminal_text import escape_control_characters, expand_plural_markers, wrap_text
+from geartrain.common.terminal_text import escape_control_characters, expand_plural_markers
 
 if TYPE_CHECKING:
     from geartrain.network.invite import Invite
@@ -215,7 +215,7 @@ def _launching_invite() -> Invite:
 
 def _say(line: str) -> None:
     with suppress(OSError):  # a closed pipe must not end the script
-        print(wrap_text(escape_control_characters(line), "geartrain: "), file=sys.stderr, flush=True)
+        print(f"geartrain: {escape_control_characters(expand_plural_markers(line))}", file=sys.stderr, flush=True)
 
 
 COMMAND = CommandSpec(
