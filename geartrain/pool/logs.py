@@ -26,6 +26,8 @@ from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import NETWORK_ERRORS, PersistentConnection, connect, log_subject, subject
 from geartrain.network.invite import OWNER, Invite, check_user_name
 
+LAST_OUTPUT_FILE = "last-output.txt"
+
 _MAX_BYTES = 2**18
 _MAX_ANSWER_BYTES = 10**6  # the server's limit. Replacing invalid bytes and secrets makes a text longer.
 _ANSWER_SECONDS = 15.0
@@ -38,7 +40,7 @@ class LogService:
     def __init__(self, invite: Invite, folder: Path) -> None:
         self.subject = subject("*", "log", invite.machine_name)
         self._invite = invite
-        self._last_path = folder / "last-output.txt"
+        self._last_path = folder / LAST_OUTPUT_FILE
         self._running: tuple[Path, list[str]] | None = None
         self._requests: list[str] = []
 

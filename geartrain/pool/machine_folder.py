@@ -2,7 +2,7 @@
 
 machines/NAME/files/SHA256    the received contents. Those that a job does not use are limited in size and age
 machines/NAME/jobs/ID/        the working folder of one start of a script, which goes when the script has ended
-machines/NAME/node.log        the output of the last start
+machines/NAME/node.log        the output of the last start. `last-output.txt` has its end, without secrets
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from filelock import FileLock, Timeout
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.units import format_size
 from geartrain.elastic.protocol import random_id
+from geartrain.pool.logs import LAST_OUTPUT_FILE
 from geartrain.pool.messages import Manifest
 
 MAX_UNUSED_BYTES = 2_000_000_000
@@ -98,7 +99,7 @@ class MachineFolder:
         Raises:
             ConfigurationError: If a job is running.
         """
-        paths = (self.cache, self._jobs, self.log)
+        paths = (self.cache, self._jobs, self.log, self.path / LAST_OUTPUT_FILE)
         try:
             with self._lock:
                 for path in paths:

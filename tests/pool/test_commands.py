@@ -126,9 +126,7 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         join.wait_for("Connected", 2)
         machines.run("desktop", "invite", "--revoke", "laptop")
         join.wait(2)
-        assert not [
-            path for path in tmp_path.glob("laptop-pool/machines/*/*") if path.is_dir() or path.suffix == ".log"
-        ]
+        assert {path.name for path in tmp_path.glob("laptop-pool/machines/*/*")} <= {"invite", "lock", "job.lock"}
 
 
 @pytest.mark.emu
