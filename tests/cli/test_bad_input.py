@@ -15,6 +15,7 @@ from geartrain.common.errors import (
     StrategyError,
 )
 from tests.cli.calls import assert_rejected
+from tests.printed_text import unwrapped
 
 DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--steps", "2"]
 ONE = [*DIGITS, "--strategies", "ddp"]
@@ -116,7 +117,7 @@ def test_non_numeric_metric_is_reported(value, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def evaluate(self, model): return {value}\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     assert code == 1 and json.loads(out)["runs"][0]["steps"] >= 1
-    assert "the metric of task 'failing' returned" in err and "return a dict of numbers" in err
+    assert "the metric of task 'failing' returned" in unwrapped(err) and "return a dict of numbers" in unwrapped(err)
 
 
 STRATEGY = """
@@ -143,7 +144,7 @@ def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     (workdir / "own.py").write_text(STRATEGY.format(method=method))
     code, out, err = run_cli(capsys, *DIGITS, "--strategies", "ddp,own.py:Mine", "--json")
     assert code == 1 and [row["steps"] for row in json.loads(out)["runs"]] == [2, 0]
-    assert "own.py:10" in err and "ValueError: not like this" in err
+    assert "own.py:10" in err and "ValueError: not like this" in unwrapped(err)
 
 
 @pytest.mark.extended
@@ -154,7 +155,7 @@ def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    hidden: int = 8\n")
     code, out, err = run_cli(capsys, "compare", "--resume", "runs", "--trust")
     assert (code, out) == (2, "")
-    assert "files own.py" in err
+    assert "files own.py" in unwrapped(err)
 
 
 @pytest.mark.extended
@@ -166,11 +167,15 @@ def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
     steps.write_text(steps.read_text()[:-20])
     code, out, err = run_cli(capsys, "report", "runs")
     assert code == 2 and out == "runs/report.html\n"
-    assert "run.json' is damaged" in err and "steps.jsonl' is damaged, cut off or gone" in err
+    assert "run.json' is damaged" in unwrapped(err) and "steps.jsonl' is damaged, cut off or gone" in unwrapped(err)
     path.unlink()
     steps.with_name("run.json").write_text("{")
     code, out, err = run_cli(capsys, "report", "runs", "--out", "other.html")
-    assert code == 2 and "run.json' is not a valid record of a run" in err and not (workdir / "other.html").exists()
+    assert (
+        code == 2
+        and "run.json' is not a valid record of a run" in unwrapped(err)
+        and not (workdir / "other.html").exists()
+    )
 
 
 @pytest.mark.extended
@@ -198,7 +203,9 @@ def test_results_that_cannot_be_written_are_an_error():
     command = [sys.executable, "-m", "geartrain", "list", "clusters"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
-    assert done.returncode == 1 and "No space left on device" in done.stderr and "Traceback" not in done.stderr
+    assert (
+        done.returncode == 1 and "No space left on device" in unwrapped(done.stderr) and "Traceback" not in done.stderr
+    )
 
 
 @pytest.mark.extended

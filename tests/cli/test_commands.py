@@ -69,14 +69,14 @@ def test_invalid_comparison_is_rejected(args, error_type, named):
 def test_user_error_prints_one_message_with_flags(capsys):
     code, out, err = run_cli(capsys, *BASE, "--count-evaluation")
     assert (code, out) == (2, "")
-    assert unwrapped(err) == ("--count-evaluation has no effect without --target-metric or --evaluate-every")
+    assert unwrapped(err) == "--count-evaluation has no effect without --target-metric or --evaluate-every"
 
 
 def test_too_few_devices_are_rejected(capsys, workdir):
     preset = resources.files("geartrain.simulator.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
     code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--workers", "2,3", "--strategies", "ddp")
-    assert code == 2 and "3 workers need 3 devices" in err and out == ""
+    assert code == 2 and "3 workers need 3 devices" in unwrapped(err) and out == ""
 
 
 @pytest.mark.parametrize(("args", "code"), [(["--nonsense"], 2), (["compare", "--nonsense"], 2), (["nonsense"], 2)])
@@ -116,7 +116,7 @@ def test_failed_run_sets_exit_code(faked, capsys):
     code, out, err = run_cli(capsys, *BASE, "--json")
     assert code == 1
     assert [row["step_time"] for row in json.loads(out)["runs"]] == [1.0, None]
-    assert "no rank can continue" in err
+    assert "no rank can continue" in unwrapped(err)
 
 
 def test_ctrl_c_writes_what_was_measured(faked, capsys, tmp_path):
