@@ -132,7 +132,8 @@ class ElasticSteps:
         members = self._node.record.members
         if not self._has_joined and not self._node.is_main:
             # No two nodes join at the same place in the same step, and a seeded script repeats its noise.
-            reseed([member.id for member in members].index(self._node.id), progress.step)
+            # Positive numbers are the ranks of the main node's workers, which start from the same state.
+            reseed(-[member.id for member in members].index(self._node.id), progress.step)
         self._has_joined = True
         if assignment.local_position is not None:
             progress.position.move_in_local_data(assignment.local_position)
