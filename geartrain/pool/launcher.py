@@ -17,6 +17,7 @@ from nats.aio.msg import Msg
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.job_record import JobRecord
+from geartrain.common.options import Option
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
@@ -129,7 +130,8 @@ class Launcher:
         if self._machines:
             size = format_size(sum(content.size for content in files.values()))
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
-            self._say(f"{line}, without {secrets}; see --dry-run" if secrets else f"{line}; list them with --dry-run")
+            held_back = f", but not {secrets}" if secrets else ""
+            self._say(f"{line}{held_back}; list them with {Option('dry_run', True)}")
         else:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)

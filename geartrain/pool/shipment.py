@@ -91,12 +91,14 @@ class Shipment:
         """Return what the user could also send, given the error of another machine."""
         unsent = sorted(self.selection.unsent | self.selection.secrets)
         named = [name for name in unsent if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", error)]
-        advice = [f"{name} was not sent; to send it, use `--include {shlex.quote(name)}`" for name in named]
+        advice = [
+            f"{name} was not sent; to send it, use `geartrain run --include {shlex.quote(name)}`" for name in named
+        ]
         if "No module named" in error:
             if "PYTHONPATH" in os.environ.keys() - self.variables:
-                advice.append("or, if it is on your PYTHONPATH, use `--env PYTHONPATH`")
+                advice.append("or, if it is on your PYTHONPATH, use `geartrain run --env PYTHONPATH`")
         elif self.secret_arguments:
-            advice.append(f"it got {REDACTED} for a secret argument; to send that, use `--env NAME` with its value")
+            advice.append(f"a secret argument was {REDACTED}; `geartrain run --env NAME` sends it if NAME holds it")
         return advice
 
     def _select_files(self, outputs: dict[str, int]) -> FileSelection:
