@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.table_header import plain_name
 
 _CONFIG_FLAG = "--config"
 
@@ -32,7 +33,7 @@ def expand_config_file(command: Any, args: list[str]) -> list[str]:
     if len(paths) > 1:
         raise ConfigurationError(f"--config is given {len(paths)} times; give one file")
     path = paths[0]
-    if Path(path).suffix in (".yaml", ".yml", ".json"):
+    if Path(path).suffix.lower() in (".yaml", ".yml", ".json"):
         raise ConfigurationError(f"--config reads TOML, not {path!r}; write a line like `steps = 100` for each flag")
     config = read_toml(path, "config file", ConfigurationError)
 
@@ -49,7 +50,7 @@ def expand_config_file(command: Any, args: list[str]) -> list[str]:
     flags = []
     key_by_option: dict[str, str] = {}
     for key, value in config.items():
-        param = params.get(key.replace("-", "_"))
+        param = params.get(plain_name(key))
         if param is None:
             raise UnknownNameError(f"option in {path!r}", key, params)
         first_key = key_by_option.setdefault(param.name, key)
@@ -83,15 +84,35 @@ def _as_flags(param: Any, value: Any, location: str) -> list[str]:
     for item in items:
         if isinstance(item, dict) and flag in _FLAGS_WITH_OPTIONS:
             item = _format_name_with_options(item, location)
+        if isinstance(item, str) and flag == "--strategy":
+            item = _in_registered_case(item)
         if isinstance(item, bool) or not isinstance(item, str | int | float):
             raise ConfigurationError(f"{location} is {item!r}; give one value, as for {flag} {param.metavar}")
         flags.append(f"{flag}={item}")
     return flags
 
 
+def _in_registered_case(strategy: str) -> str:
+    """Return a registered strategy with its name and the names of its options in lower case, where they are so."""
+    if strategy == strategy.lower():
+        return strategy
+    from geartrain.cli.catalog import load_catalog
+
+    option_types = load_catalog()["option_types"]
+    name, colon, options = strategy.partition(":")
+    if name not in option_types and name.lower() in option_types:
+        name = name.lower()
+    known = option_types.get(name, {})
+    parts = []
+    for part in options.split(","):
+        key, equals, value = part.partition("=")
+        parts.append(f"{key.lower()}{equals}{value}" if key not in known and key.lower() in known else part)
+    return name + colon + ",".join(parts)
+
+
 def _format_name_with_options(table: dict[str, Any], location: str) -> str:
     options = dict(table)
-    name = options.pop("name", None)
+    name = options.pop(next((key for key in options if key.lower() == "name"), "name"), None)
     if not isinstance(name, str):
         raise ConfigurationError(f'{location} has no name; add a line like name = "NAME" to the table')
     parts = []

@@ -58,6 +58,8 @@ def get_task(name: str) -> Task:
         TaskError: If the file or class cannot be used.
     """
     task_name, _, options = name.partition(":")
+    if task_name not in TASKS:
+        task_name = task_name.lower()
     if task_name in TASKS:
         return TASKS[task_name](**_parse_task_options(task_name, options))
     path, separator, attribute = name.rpartition(":")
@@ -82,6 +84,8 @@ def _parse_task_options(name: str, text: str) -> dict[str, Any]:
         option_types = {field.name: hints[field.name] for field in fields(task_class)}
     values: dict[str, Any] = {}
     for key, value in parse_key_values(text, f"{name}:{text}", TaskError).items():
+        if key not in option_types and key.lower() in option_types.keys() - values.keys():
+            key = key.lower()
         if key not in option_types:
             raise UnknownNameError(f"option of task {name!r}", key, option_types)
         parse, expected = _OPTION_PARSERS.get(option_types[key], _OPTION_PARSERS[int])

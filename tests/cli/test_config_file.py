@@ -36,6 +36,13 @@ def train(capsys, *args):
     return json.loads(out)
 
 
+def test_keys_and_strategies_have_any_letter_case(tmp_path):
+    path = tmp_path / "job.toml"
+    path.write_text('Checkpoint-Every = 5\nOUT = "Runs"\n[Strategy]\nName = "Local_SGD"\nPeriod = 4\n')
+    flags = expand_config_file(TRAIN, ["--config", str(path)])[:-2]
+    assert flags == ["--checkpoint-every=5", "--out=Runs", "--strategy=local_sgd:period=4"]
+
+
 def recording_task(data, seen):
     def loss(model, batch):
         seen.extend(batch[0].flatten().tolist())

@@ -6,23 +6,28 @@ time,node,available,bandwidth
 5 min,phone-0,1,2 Mbit/s
 
 A value holds until the node's next one, and an empty cell changes nothing. A node is available until a row says
-otherwise. A bandwidth limits both directions of the node's link, and cannot raise them.
+otherwise. A bandwidth limits both directions of the node's link, and cannot raise them. Other columns are ignored.
 """
 
 from __future__ import annotations
 
 import csv
+import difflib
+import io
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.common.table_header import find_header
 from geartrain.common.units import BANDWIDTH, TIME
 from geartrain.simulator.cluster.injected_faults import FaultAction, InjectedFault
 from geartrain.simulator.cluster.spec import Cluster
 
 _COLUMNS = ("time", "node", "available", "bandwidth")
-_TRUTH_VALUES = {"1": True, "true": True, "0": False, "false": False}
+_TRUTH_VALUES = dict.fromkeys(("1", "1.0", "true", "yes"), True) | dict.fromkeys(("0", "0.0", "false", "no"), False)
+_DECIMAL_COMMA = re.compile(r"(?<=\d),(?!\d{3}(?!\d))")  # before three digits, it may separate thousands
 
 
 @dataclass(frozen=True)
@@ -35,23 +40,30 @@ class _Row:
 
 def parse_availability(text: str, location: str, cluster: Cluster) -> list[InjectedFault]:
     """Return the events that the CSV `text` describes. Raises a `ClusterError` that names the first invalid row."""
-    reader = csv.reader(text.splitlines())
+    lines = io.StringIO(text, newline=None).readlines()
     rows_by_node: dict[int, list[_Row]] = {}
+    number = 1
     try:
-        header = [name.strip() for name in next(reader, [])]
-        _check_header(header)
+        header = find_header(lines, _COLUMNS)
+        number += header.line
+        _check_header(header.names)
+        num_cells = 1 + max(index for index, name in enumerate(header.names) if name in _COLUMNS)
+        reader = csv.reader(lines[header.line + 1 :], delimiter=header.separator, skipinitialspace=True)
         for cells in reader:
+            number = header.line + 1 + reader.line_num
             if not any(cell.strip() for cell in cells):
                 continue
-            if len(cells) != len(header):
-                raise ValueError(f"it has {len(cells)} cell(s); expected {len(header)}: {', '.join(header)}")
-            row = _parse_row({name: cell.strip() for name, cell in zip(header, cells, strict=True)}, cluster)
+            if len(cells) < num_cells or any(cell.strip() for cell in cells[len(header.names) :]):
+                raise ValueError(
+                    f"it has {len(cells)} cell(s); expected {len(header.names)}: {', '.join(header.names)}"
+                )
+            row = _parse_row({name: cell.strip() for name, cell in zip(header.names, cells, strict=False)}, cluster)
             rows = rows_by_node.setdefault(row.node, [])
             if rows and row.time <= rows[-1].time:
                 raise ValueError(f"its time is not after that of the previous row of {cluster.node_name(row.node)}")
             rows.append(row)
     except (ValueError, UnknownNameError, csv.Error) as error:
-        raise ClusterError(f"{location}, row {max(1, reader.line_num)}: {error}") from error
+        raise ClusterError(f"{location}, row {number}: {error}") from error
 
     events = []
     for node, rows in rows_by_node.items():
@@ -59,20 +71,27 @@ def parse_availability(text: str, location: str, cluster: Cluster) -> list[Injec
     return events
 
 
-def _check_header(header: list[str]) -> None:
-    names = set(header)
-    if len(names) != len(header) or not {"time", "node"} < names <= set(_COLUMNS):
-        raise ValueError(f"the columns are {header}; expected time and node, with available, bandwidth or both")
+def _check_header(header: tuple[str, ...]) -> None:
+    used = [name for name in header if name in _COLUMNS]
+    if len(set(used)) != len(used) or not {"time", "node"} < set(used):
+        raise ValueError(f"the columns are {list(header)}; expected time and node, with available, bandwidth or both")
+    missing = [name for name in _COLUMNS if name not in used]
+    for name in header:
+        # Ignoring a column like "bandwith" or "bandwidth (Mbit/s)" would lose its values.
+        meant = [known for known in missing if known in name] or difflib.get_close_matches(name, missing, cutoff=0.75)
+        if name not in used and meant:
+            raise ValueError(f"the column {name!r} is unknown; name it {meant[0]!r}, or remove it")
 
 
 def _parse_row(cells: Mapping[str, str], cluster: Cluster) -> _Row:
+    time_text = _DECIMAL_COMMA.sub(".", cells["time"])
     try:
-        time = float(cells["time"])  # seconds
+        time = float(time_text)  # seconds
     except ValueError:
-        time = TIME.parse(cells["time"])
+        time = TIME.parse(time_text)
     if not 0 <= time < math.inf:
         raise ValueError(f"time is {cells['time']!r}; give 0 or more seconds")
-    nodes = cluster.find(int(cells["node"]) if cells["node"].isdecimal() else cells["node"])
+    nodes = _find_nodes(cells["node"], cluster)
     if nodes.stop - nodes.start != 1:
         raise ValueError(f"{cells['node']!r} names several nodes; give one, like {cluster.node_name(nodes.start)!r}")
 
@@ -83,10 +102,18 @@ def _parse_row(cells: Mapping[str, str], cluster: Cluster) -> _Row:
             raise ValueError(f"available is {cells['available']!r}; give 1 or 0")
     bandwidth = None
     if cells.get("bandwidth"):
-        bandwidth = BANDWIDTH.parse(cells["bandwidth"])
+        bandwidth = BANDWIDTH.parse(_DECIMAL_COMMA.sub(".", cells["bandwidth"]))
         if bandwidth <= 0:
             raise ValueError("the bandwidth is 0; for an outage, leave it empty and set available to 0")
     return _Row(time, nodes.start, available, bandwidth)
+
+
+def _find_nodes(name: str, cluster: Cluster) -> range:
+    if name.isdecimal():
+        return cluster.find(int(name))
+    group, dash, index = name.rpartition("-") if re.search(r"-\d+$", name) else (name, "", "")
+    spellings = [known.name for known in cluster.nodes if known.name.lower() == group.lower()]
+    return cluster.find(spellings[0] + dash + index if len(spellings) == 1 else name)
 
 
 def _events_of_node(node: int, rows: list[_Row]) -> list[InjectedFault]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from geartrain.common.errors import ClusterError, UnknownNameError
-from geartrain.common.input_files import parse_toml, read_text
+from geartrain.common.input_files import read_text
 from geartrain.common.resource_limits import host_memory
 from geartrain.common.units import POWER, format_bandwidth, format_flops, format_memory
 from geartrain.simulator.cluster.availability_trace import parse_availability
@@ -21,6 +21,7 @@ from geartrain.simulator.cluster.injected_faults import RecoveryTimes
 from geartrain.simulator.cluster.overrides import Overrides
 from geartrain.simulator.cluster.parsing import (
     is_path,
+    parse_description,
     preset_files,
     validate_as,
 )
@@ -92,12 +93,12 @@ def parse_cluster(text: str, location: str = "text") -> Cluster:
 
     The key `availability` names a CSV file, relative to `location`, whose rows are added to the events.
     """
-    data = dict(parse_toml(text, location, ClusterError))
+    data = parse_description(text, location)
     trace = data.pop("availability", None)
     cluster = validate_as(Cluster, data, location, "cluster")
     if trace is None:
         return cluster
-    if not isinstance(trace, str) or not trace.endswith(".csv"):
+    if not isinstance(trace, str) or not trace.lower().endswith((".csv", ".tsv")):
         raise ClusterError(f'{location}: availability is {trace!r}; give a file name like "availability.csv"')
     path = Path(location).parent / trace
     events = parse_availability(read_text(path, "availability file", ClusterError), str(path), cluster)

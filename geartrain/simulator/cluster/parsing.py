@@ -5,28 +5,59 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from importlib import resources
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.common.input_files import parse_toml
+from geartrain.common.table_header import plain_name
 from geartrain.simulator.cluster.fields import REQUIRE_UNITS_KEY
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)
+
+_KEYS_OF_CHOICES = frozenset(
+    {"kind", "link_per", "batch_split", "direction"}
+    | {"all_reduce", "reduce_scatter", "all_gather", "broadcast", "reduce", "gather", "scatter", "all_to_all"}
+)
+"""The values of these keys are keywords. Others are names or have units, whose case matters."""
 
 
 def is_path(name_or_path: str | Path) -> bool:
     """Return whether the argument is a file path rather than a preset name."""
     text = str(name_or_path)
-    has_file_suffix = text.endswith((".toml", ".txt", ".log", ".out"))
+    has_file_suffix = text.lower().endswith((".toml", ".txt", ".log", ".out"))
     return isinstance(name_or_path, Path) or has_file_suffix or "/" in text or os.sep in text
 
 
 def parse_toml_as(kind: type[_ModelT], text: str, location: str, noun: str) -> _ModelT:
     """Parse TOML into `kind`, or raise a `ClusterError` that names `location` and lists every problem."""
-    return validate_as(kind, parse_toml(text, location, ClusterError), location, noun)
+    return validate_as(kind, parse_description(text, location), location, noun)
+
+
+def parse_description(text: str, location: str) -> dict[str, Any]:
+    """Parse the TOML of a cluster or device, whose keys and keywords may have any letter case, and hyphens."""
+    try:
+        data: dict[str, Any] = _with_plain_names(parse_toml(text, location, ClusterError), location)
+    except RecursionError:  # dotted keys nest without the parser's recursion
+        raise ClusterError(f"{location} cannot be read as TOML: it is nested too deeply") from None
+    return data
+
+
+def _with_plain_names(value: Any, location: str) -> Any:
+    if isinstance(value, list):
+        return [_with_plain_names(item, location) for item in value]
+    if not isinstance(value, dict):
+        return value
+    table = {}
+    for key, item in value.items():
+        name = plain_name(key)
+        if name in table:
+            raise ClusterError(f"{location} has the key {name!r} twice, in different spellings; remove one")
+        is_keyword = name in _KEYS_OF_CHOICES and isinstance(item, str)
+        table[name] = plain_name(item) if is_keyword else _with_plain_names(item, location)
+    return table
 
 
 def validate_as(kind: type[_ModelT], data: Mapping[str, object], location: str, noun: str) -> _ModelT:

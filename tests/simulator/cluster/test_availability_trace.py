@@ -61,6 +61,43 @@ def test_error_names_the_row(tmp_path, row):
         load(tmp_path, f"{HEADER}1,phone-0,0,\n{row}\n")
 
 
-def test_unknown_column_is_refused(tmp_path):
-    with pytest.raises(ClusterError, match="row 1"):
-        load(tmp_path, "time,node,online\n")
+@pytest.mark.parametrize(
+    ("header", "cause"),
+    [
+        ("time,node,online", "online"),
+        ("time,node,available,Available", "the columns are"),
+        ("time,node,available,bandwith", "name it 'bandwidth'"),
+        ("time,node,available,Bandwidth (Mbit/s)", "name it 'bandwidth'"),
+    ],
+)
+def test_header_that_would_lose_values_is_refused(tmp_path, header, cause):
+    with pytest.raises(ClusterError, match=f"row 1: .*{cause}"):
+        load(tmp_path, f"{header}\n")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Time;Node;Available;Bandwidth\r\n1,5;Phone-0;YES;2,5 Mbit/s\r\n;;;\r\n9;phone-1;0;\r\n",
+        "time\tnode\tavailable\tbandwidth\t\n1.5\tphone-0\t1.0\t2.5 Mbit/s\t\n9\tphone-1\t0.0\t\t\n",
+        'Our phones\n\nlabel, node, time, bandwidth, available\n"a,\nb", phone-0, 1.5, "2.5 Mbit/s", 1\nc,1,9,,0',
+    ],
+)
+def test_trace_as_a_spreadsheet_saves_it(tmp_path, text):
+    assert load(tmp_path, text) == load(tmp_path, HEADER + "1.5,phone-0,1,2.5 Mbit/s\n9,phone-1,0,\n")
+
+
+def test_comma_that_may_separate_thousands_is_refused(tmp_path):
+    with pytest.raises(ClusterError, match="row 3: '1,200'"):
+        load(tmp_path, "Title\ntime;node;available\n1,200;phone-0;0\n")
+
+
+def test_keys_and_keywords_of_a_cluster_file_have_any_case():
+    clean = CLUSTER.replace('availability = "trace.csv"', 'batch_split = "speed"').replace("chosen", "Chosen")
+    typed = clean
+    for word in ("name", "nodes", "topology", "kind", "star", "bandwidth", "speed"):
+        typed = typed.replace(word, word.title())
+    assert parse_cluster(typed.replace("batch_split", "Batch-Split")) == parse_cluster(clean)
+    assert parse_cluster(typed).source == "Chosen"
+    with pytest.raises(ClusterError, match="'name' twice"):
+        parse_cluster('NAME = "other"' + clean)
