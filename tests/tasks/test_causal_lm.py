@@ -205,7 +205,11 @@ def test_loss_covers_the_answers(record, expected, suffix, chat_model, tmp_path)
         ),
         # A turn ends where the next one starts, as with GLM.
         ("{{ m.content }}{% if not loop.last or add_generation_prompt %} {% endif %}", "turns user wheel user"),
-        ("{% if m.role == 'user' %}{% generation %}{{ m.content }}{% endgeneration %}{% endif %} <end> ", "gear and"),
+        (
+            "{% if m.role == 'user' %}{% generation %}{{ m.content }}{% endgeneration %}"
+            "{% else %}{{ m.content }}{% endif %} <end> ",
+            "gear and",
+        ),
     ],
 )
 def test_turns_are_found_in_other_templates(turn, expected, chat_model, tmp_path):
@@ -275,9 +279,20 @@ def test_result_says_what_was_not_trained_on(chat_model, tmp_path):
     chats = [chat("gear", "turns"), chat("gear", "the " * 11 + "wheel"), chat("gear")]
     data = write_jsonl(tmp_path / "data.jsonl", [{"messages": messages} for messages in chats])
     task = f"causal-lm:model={chat_model},data={data},seq_len=8"
-    truncated, unanswered = gt.train(task, steps=1, batch=1, engine="simulated", cluster="ethernet-10g").notes
+    _, truncated, unanswered = gt.train(task, steps=1, batch=1, engine="simulated", cluster="ethernet-10g").notes
     assert re.findall(r"\d+ of \d+|\d+%", truncated) == ["1 of 3", "60%"]
     assert unanswered.startswith("1 of 3")
+
+
+def test_options_name_the_columns_and_notes_show_what_is_learned(chat_model, tmp_path):
+    (tmp_path / "faq.csv").write_text("Id;Rules;Title;Body;Reply;label\n" + "7;small;the;gear;turns;x\n" * 2)
+    columns = "prompt_column=Title+body,answer_column=reply,system_column=rules,ignore_columns=label"
+    sample, unused = get_task(f"Causal-LM:Model={chat_model},data={tmp_path}/faq.csv,{columns}").notes
+    assert sample.splitlines()[1:] == [
+        "  given   'system small <end> user the gear <end> assistant'",
+        "  learned 'turns <end>'",
+    ]
+    assert unused.endswith("not used: 'id'")
 
 
 def test_weight_applies_in_a_template_that_marks_the_turns(chat_model, tmp_path):
@@ -299,7 +314,7 @@ def test_json_values_are_read_as_they_were_written(tmp_path):
 
 def test_steps_after_the_end_of_the_schedule_are_noted(tiny_model, text):
     task = f"causal-lm:model={tiny_model},data={text},seq_len={SEQ_LEN},decay_steps=1"
-    (note,) = gt.train(task, steps=3, engine="simulated", cluster="ethernet-10g").notes
+    _, note = gt.train(task, steps=3, engine="simulated", cluster="ethernet-10g").notes
     assert "decay_steps=3" in note
 
 
@@ -307,7 +322,7 @@ def test_invalid_options_and_data_raise(tiny_model, chat_model, text, tmp_path):
     def data(name, record):
         return write_jsonl(tmp_path / name, [record] * 2)
 
-    (tmp_path / "broken.jsonl").write_text('{"text": "gear"}\n{"text": \n')
+    (tmp_path / "broken.json").write_text('[{"text": "gear"},\n{"text": \n')
     (tmp_path / "empty.jsonl").touch()
     chats = data("chats.jsonl", {"messages": chat("gear", "turns")})
     rejected = {
@@ -320,9 +335,11 @@ def test_invalid_options_and_data_raise(tiny_model, chat_model, text, tmp_path):
         f"model={tiny_model},data={text},lora_dropout=0.1": "add lora_rank",
         f"model={tiny_model},data={chats}": "chat_template=FILE",
         f"model={chat_model},data={chats},lora_rank=2,lora_targets=q_proj+value": "no layer 'value'",
+        f"model={chat_model},data={chats},prompt_column=a": "give both",
+        f"model={chat_model},data={chats},text_column=a,messages_column=b": "only one of",
         f"model={chat_model},data={chats},seq_len=4": "drops 100%",
-        f"model={chat_model},data={data('a.csv', {})}": "cannot tell the format",
-        f"model={chat_model},data={tmp_path}/broken.jsonl": "cannot read",
+        f"model={chat_model},data={data('a.xlsx', {})}": "cannot tell the format",
+        f"model={chat_model},data={tmp_path}/broken.json": "cannot read",
         f"model={chat_model},data={tmp_path}/empty.jsonl": "it is empty",
         f"model={chat_model},data={data('a.jsonl', {'question': 'gear'})}": "record 1 of .*question",
         f"model={chat_model},data={data('b.jsonl', {'messages': [{'role': 'bot', 'content': 'gear'}]})}": "'bot'",

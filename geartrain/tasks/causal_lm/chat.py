@@ -1,36 +1,116 @@
-"""Renders a conversation with a tokenizer's chat template, and finds the tokens that the assistant produces."""
+"""Renders a conversation with a tokenizer's chat template, and finds the tokens that the assistant produces.
+
+A conversation is rendered twice: as it is, and with a numbered mark after each of its texts. A missing mark shows that
+the template drops a text. The others tell where each message ends, so that the turns are found in linear time. Only
+a turn without such a neighbor is found by rendering all the messages before it.
+"""
 
 from __future__ import annotations
 
+import json
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
 
-Message = dict[str, Any]
+from geartrain.tasks.causal_lm.messages import REASONING_FIELDS, Message, RecordError
 
 _GENERATION_TAG = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _PLACEHOLDER = "\ue000"  # a character of Unicode's private area, which no template contains
+_MARK = re.compile("\ue001([0-9]+)\ue002")
+_QUESTION = {"role": "user", "content": "?"}
 
 
-class UnknownTurnsError(ValueError):
+class UnknownTurnsError(RecordError):
     """The template renders a conversation in such a way that the assistant's turns cannot be located."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"has assistant's turns that cannot be located in the chat template: {reason}\n"
+            "  give chat_template=FILE, with the turns between {% generation %} and {% endgeneration %}"
+        )
+
+
+class _MarkedChat:
+    """A copy of a conversation with a mark after each text. The mark of a message's content has the message's index.
+
+    Attributes:
+        descriptions: What each mark follows, by its number.
+    """
+
+    def __init__(self, messages: Sequence[Message], tools: list[Any] | None) -> None:
+        self.descriptions: dict[int, str] = {}
+        self._next_number = len(messages)
+        self.messages = [self._mark_message(message, index) for index, message in enumerate(messages)]
+        # Templates drop the reasoning of earlier turns on purpose, as the model does not see it when it is used.
+        if messages[-1]["role"] == "assistant":
+            self._mark_reasoning(self.messages[-1])
+        self.tools = tools and [self._mark_name(tools[0], "its 'tools'"), *tools[1:]]
+
+    def _mark(self, text: str, description: str, number: int | None = None) -> str:
+        if number is None:
+            number = self._next_number
+            self._next_number += 1
+        self.descriptions[number] = description
+        words = text.rstrip()  # which many templates do too
+        return f"{words}\ue001{number}\ue002{text[len(words) :]}"
+
+    def _mark_message(self, message: Message, index: int) -> Message:
+        marked = dict(message)
+        if _has_words(message["content"]):
+            marked["content"] = self._mark(message["content"], f"message {index + 1} ({message['role']})", index)
+        if "tool_calls" in message:
+            description = f"the 'tool_calls' of message {index + 1}"
+            marked["tool_calls"] = [self._mark_name(call, description) for call in message["tool_calls"]]
+        return marked
+
+    def _mark_name(self, tool: Any, description: str) -> Any:
+        if isinstance(tool, dict) and isinstance(tool.get("function"), dict):
+            return {**tool, "function": self._mark_name(tool["function"], description)}
+        if isinstance(tool, dict) and _has_words(tool.get("name")):
+            return {**tool, "name": self._mark(tool["name"], description)}
+        return tool
+
+    def _mark_reasoning(self, message: Message) -> None:
+        name = next((name for name in REASONING_FIELDS if _has_words(message.get(name))), None)
+        if name is not None:
+            message[name] = self._mark(message[name], f"the {name!r} of its last answer")
+        reasoning, tag, answer = message["content"].partition("</think>")
+        if tag and _has_words(reasoning.replace("<think>", "")):
+            message["content"] = self._mark(reasoning, "the <think> block of its last answer") + tag + answer
+
+
+@dataclass(frozen=True)
+class _RenderedChat:
+    """A conversation and its text.
+
+    Attributes:
+        content_ends: The position in `text` after the content of each message, where that is known.
+    """
+
+    messages: Sequence[Message]
+    marked_messages: Sequence[Message]
+    arguments: dict[str, Any]
+    text: str
+    content_ends: dict[int, int]
 
 
 class ChatTemplate:
-    """A tokenizer's chat template, with the arguments that it gets for one conversation.
+    """The chat template of a Transformers tokenizer."""
 
-    Args:
-        tokenizer: A Transformers tokenizer that has a chat template.
-        arguments: For the template, such as `tools`.
-    """
-
-    def __init__(self, tokenizer: Any, arguments: dict[str, Any]) -> None:
+    def __init__(self, tokenizer: Any) -> None:
         self._tokenizer = tokenizer
-        self._arguments = arguments
+        self._endings: dict[tuple[str, bool, str], str] = {}
+        self._end_markers: dict[str, str] = {}
 
-    def tokenize(self, messages: Sequence[Message], first_trained: int = 0) -> tuple[np.ndarray, np.ndarray]:
+    def tokenize(
+        self, messages: Sequence[Message], first_trained: int, arguments: dict[str, Any]
+    ) -> tuple[np.ndarray, np.ndarray]:
         """Return the token IDs of a conversation, and a mask of those in the assistant's turns.
 
         A turn begins after the generation prompt and includes its end-of-turn marker, so that the model learns to stop.
@@ -38,84 +118,126 @@ class ChatTemplate:
 
         Args:
             first_trained: The index of the first message that counts. Those before it are the prompt.
+            arguments: For the template, such as `tools`.
 
         Raises:
-            UnknownTurnsError: If the turns cannot be located.
+            RecordError: If the template drops a part of the conversation, or if the turns cannot be located.
         """
-        text = self._render(messages)
-        template = self._tokenizer.get_chat_template(tools=self._arguments.get("tools"))
-        marks_turns = _GENERATION_TAG.search(template) is not None
-        if not marks_turns and _lacks_end_marker(text, messages[-1]):
-            text += self._end_of_turn_marker()
-        encoding = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-        tokens = np.array(encoding["input_ids"], dtype=np.int32)
-        token_starts = np.array([start for start, _ in encoding["offset_mapping"]])
-        token_ends = np.array([end for _, end in encoding["offset_mapping"]])
+        try:
+            chat = self._render_chat(messages, arguments)
+        except TypeError:  # some templates add a tool call's arguments to a string
+            chat = self._render_chat([_with_json_arguments(message) for message in messages], arguments)
+        answers = [index for index, message in enumerate(messages) if message["role"] == "assistant"]
+        unwanted = {index for index in answers if messages[index].get("weight") == 0}
+        options = {"return_offsets_mapping": True, "return_attention_mask": False, "verbose": False}
 
-        if marks_turns:
-            marked = self._tokenizer.apply_chat_template(
-                messages, return_dict=True, return_assistant_tokens_mask=True, **self._arguments
+        if _GENERATION_TAG.search(self._tokenizer.get_chat_template(tools=arguments.get("tools"))):
+            encoding = self._tokenizer.apply_chat_template(
+                chat.messages,
+                return_dict=True,
+                return_assistant_tokens_mask=True,
+                tokenizer_kwargs=options,
+                **arguments,
             )
-            trained = np.array(marked["assistant_masks"], dtype=bool)
+            trained = np.array(encoding["assistant_masks"], dtype=bool)
+            spans = [self._turn(chat, index) for index in sorted(unwanted)]
+            trained &= ~_tokens_in(spans, encoding["offset_mapping"])
             if first_trained:
-                trained &= token_ends > self._turn_start(messages, first_trained, text)
-            for index, message in enumerate(messages):
-                if message["role"] == "assistant" and message.get("weight") == 0:
-                    start = self._turn_start(messages, index, text)
-                    end = self._turn_end(messages, index, text, start)
-                    trained &= (token_ends <= start) | (token_starts >= end)
-            return tokens, trained
+                after_prompt = (self._turn_start(chat, first_trained), len(chat.text))
+                trained &= _tokens_in([after_prompt], encoding["offset_mapping"])
+        else:
+            if _lacks_end_marker(chat.text, messages[-1]):
+                chat = replace(chat, text=chat.text + self._end_of_turn_marker(arguments))
+            encoding = self._tokenizer(chat.text, add_special_tokens=False, **options)
+            spans = [self._turn(chat, index) for index in answers if index >= first_trained and index not in unwanted]
+            trained = _tokens_in(spans, encoding["offset_mapping"])
+        return np.array(encoding["input_ids"], dtype=np.int32), trained
 
-        trained = np.zeros(len(tokens), dtype=bool)
-        for index in range(first_trained, len(messages)):
-            if messages[index]["role"] != "assistant" or messages[index].get("weight") == 0:
-                continue
-            start = self._turn_start(messages, index, text)
-            end = self._turn_end(messages, index, text, start)
-            overlapping = np.flatnonzero((token_ends > start) & (token_starts < end))
-            if len(overlapping):
-                # A range, because some tokenizers give whitespace an empty span.
-                trained[overlapping[0] : overlapping[-1] + 1] = True
-        return tokens, trained
-
-    def _render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
+    def _render(self, messages: Sequence[Message], arguments: dict[str, Any], *, prompt: bool = False) -> str:
         text: str = self._tokenizer.apply_chat_template(
-            messages, tokenize=False, add_generation_prompt=add_generation_prompt, **self._arguments
+            messages, tokenize=False, add_generation_prompt=prompt, **arguments
         )
         return text
 
-    def _turn_start(self, messages: Sequence[Message], index: int, text: str) -> int:
-        """Return the position in `text` at which the model starts to generate message `index`."""
-        if index == 0:  # a greeting: there is no prompt to render
-            return self._render([{"role": "assistant", "content": _PLACEHOLDER}]).index(_PLACEHOLDER)
-        prompt = self._render(messages[:index], add_generation_prompt=True)
-        if text.startswith(prompt):
-            return len(prompt)
-        # Some generation prompts open a reasoning block that the finished turn lacks. That is no change of the history.
-        start = common_length(prompt, text)
-        history = self._render(messages[:index])
-        if start >= common_length(history, prompt):
-            return start
-        raise UnknownTurnsError("it renders earlier messages differently when more follow")
+    def _render_chat(self, messages: Sequence[Message], arguments: dict[str, Any]) -> _RenderedChat:
+        text = self._render(messages, arguments)
+        marked = _MarkedChat(messages, arguments.get("tools"))
+        pieces = _MARK.split(self._render(marked.messages, {**arguments, "tools": marked.tools}))
+        positions = dict(zip(map(int, pieces[1::2]), accumulate(map(len, pieces[::2])), strict=False))
+        for number, description in marked.descriptions.items():
+            if number not in positions:
+                raise RecordError(
+                    f"would lose {description}, which the chat template leaves out\n"
+                    "  give a model whose template supports that, or chat_template=FILE"
+                )
+        if "".join(pieces[::2]) != text:  # the template looks at how a text ends
+            positions = {}
+        return _RenderedChat(messages, marked.messages, arguments, text, positions)
 
-    def _turn_end(self, messages: Sequence[Message], index: int, text: str, start: int) -> int:
-        """Return the position in `text` after the end-of-turn marker of message `index`, which begins at `start`."""
-        up_to_turn = self._render(messages[: index + 1])
-        if text.startswith(up_to_turn) and not _lacks_end_marker(up_to_turn, messages[index]):
-            return len(up_to_turn)
+    def _turn(self, chat: _RenderedChat, index: int) -> tuple[int, int]:
+        start = self._turn_start(chat, index)
+        return start, self._turn_end(chat, index, start)
+
+    def _turn_start(self, chat: _RenderedChat, index: int) -> int:
+        """Return the position in the text at which the model starts to generate message `index`."""
+        if index == 0:  # a greeting: there is no prompt to render
+            return self._render([{"role": "assistant", "content": _PLACEHOLDER}], chat.arguments).index(_PLACEHOLDER)
+        previous = chat.content_ends.get(index - 1)
+        if previous is not None and "tool_calls" not in chat.messages[index - 1]:
+            prompt = self._ending(chat, index - 1, prompt=True)
+            history = self._ending(chat, index - 1, prompt=False)
+            length = _prompt_length(prompt, history, chat.text[previous : previous + len(prompt)])
+            if length:
+                return previous + length
+        prompt = self._render(chat.messages[:index], chat.arguments, prompt=True)
+        length = _prompt_length(prompt, self._render(chat.messages[:index], chat.arguments), chat.text)
+        if length is None:
+            raise UnknownTurnsError("it renders earlier messages differently when more follow")
+        return length
+
+    def _turn_end(self, chat: _RenderedChat, index: int, start: int) -> int:
+        """Return the position in the text after the end-of-turn marker of message `index`, which begins at `start`."""
+        if index == len(chat.messages) - 1:
+            return len(chat.text)
+        message = chat.messages[index]
+        if index in chat.content_ends and "tool_calls" not in message:
+            start = chat.content_ends[index]
+            rest = self._ending(chat, index, prompt=False)
+        else:  # a tool call may end with another marker than an answer
+            prompt = self._render([_QUESTION], chat.arguments, prompt=True)
+            alone = self._render([_QUESTION, message], chat.arguments)
+            rest = "" if _lacks_end_marker(alone, message) else alone[common_length(prompt, alone) :]
+        if rest.strip() and chat.text.startswith(rest, start):
+            return start + len(rest)
         # The template treats the last turn specially, for example by keeping its reasoning or by ending the text.
-        marker = self._end_of_turn_marker()
-        position = text.find(marker, start)
+        marker = self._end_of_turn_marker(chat.arguments)
+        position = chat.text.find(marker, start)
         if position < 0:
             raise UnknownTurnsError(f"a turn does not end with {marker!r}")
         return position + len(marker)
 
-    def _end_of_turn_marker(self) -> str:
+    def _ending(self, chat: _RenderedChat, index: int, *, prompt: bool) -> str:
+        """Return what the template writes after the content of a message of this role, if that is the last one."""
+        key = (chat.messages[index]["role"], prompt, _settings(chat.arguments))
+        if key not in self._endings:
+            last = chat.marked_messages[index]
+            messages = [*chat.marked_messages[:index], {**last, "content": last["content"].rstrip()}]
+            text = self._render(messages, chat.arguments, prompt=prompt)
+            self._endings[key] = _MARK.sub("", text.partition(f"\ue001{index}\ue002")[2])
+        content = chat.messages[index]["content"]
+        spaces = content[len(content.rstrip()) :]
+        ending = self._endings[key]
+        keeps_spaces = chat.text.startswith(spaces + ending[:1], chat.content_ends[index])
+        return spaces + ending if keeps_spaces else ending
+
+    def _end_of_turn_marker(self, arguments: dict[str, Any]) -> str:
         """Return the text that follows the assistant's words, whether or not its turn is the last one."""
-        question = {"role": "user", "content": "?"}
+        key = _settings(arguments)
+        if key in self._end_markers:
+            return self._end_markers[key]
         answer = {"role": "assistant", "content": _PLACEHOLDER}
-        after_last = self._render([question, answer]).partition(_PLACEHOLDER)[2]
-        after_earlier = self._render([question, answer, question]).partition(_PLACEHOLDER)[2]
+        after_last = self._render([_QUESTION, answer], arguments).partition(_PLACEHOLDER)[2]
+        after_earlier = self._render([_QUESTION, answer, _QUESTION], arguments).partition(_PLACEHOLDER)[2]
         # By tokens, because different markers may begin with the same characters.
         last_tokens = self._tokenizer(after_last, add_special_tokens=False)["input_ids"]
         earlier = self._tokenizer(after_earlier, add_special_tokens=False, return_offsets_mapping=True)
@@ -125,13 +247,51 @@ class ChatTemplate:
             marker = after_earlier[: earlier["offset_mapping"][num_tokens - 1][1]]
         if not marker.strip():
             raise UnknownTurnsError("it has no end-of-turn marker")
+        self._end_markers[key] = marker
         return marker
+
+
+def _settings(arguments: dict[str, Any]) -> str:
+    """Return those of a template's arguments that may change how a turn begins and ends."""
+    return repr({**arguments, "tools": bool(arguments.get("tools"))})
+
+
+def _prompt_length(prompt: str, history: str, text: str) -> int | None:
+    """Return how much of `prompt` the text begins with, or None if that is not even the messages in `history`."""
+    if text.startswith(prompt):
+        return len(prompt)
+    # Some generation prompts open a reasoning block that the finished turn lacks. That is no change of the history.
+    length = common_length(prompt, text)
+    return length if length >= common_length(history, prompt) else None
+
+
+def _tokens_in(spans: Sequence[tuple[int, int]], offsets: Sequence[tuple[int, int]]) -> np.ndarray:
+    """Return a mask of the tokens that overlap a span of characters."""
+    mask = np.zeros(len(offsets), dtype=bool)
+    for start, end in spans:
+        # A range, because some tokenizers give whitespace an empty span.
+        mask[bisect_right(offsets, start, key=itemgetter(1)) : bisect_left(offsets, end, key=itemgetter(0))] = True
+    return mask
+
+
+def _with_json_arguments(message: Message) -> Message:
+    if "tool_calls" not in message:
+        return message
+    calls = []
+    for call in message["tool_calls"]:
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        calls.append({**call, "function": {**call["function"], "arguments": arguments}})
+    return {**message, "tool_calls": calls}
+
+
+def _has_words(value: Any) -> bool:
+    return isinstance(value, str) and bool(value.strip())
 
 
 def _lacks_end_marker(text: str, last: Message) -> bool:
     """Return whether `text` ends with the assistant's own words. Such a model stops by starting the user's turn."""
-    content = last.get("content")
-    return last["role"] == "assistant" and isinstance(content, str) and content != "" and text.endswith(content)
+    content = last["content"]
+    return last["role"] == "assistant" and _has_words(content) and text.endswith((content, content.rstrip()))
 
 
 def common_length(first: Sequence[Any], second: Sequence[Any]) -> int:

@@ -21,7 +21,9 @@ from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.core.task.definition import Task
 from geartrain.core.task.initial_model import PRETRAINED_MARK, initial_model, kept_seed
 from geartrain.core.task.large_model import lazy_model, should_load_lazily
-from geartrain.tasks.causal_lm.documents import Document, load_documents
+from geartrain.tasks.causal_lm.documents import Document
+from geartrain.tasks.causal_lm.layouts import Columns
+from geartrain.tasks.causal_lm.loading import describe_sample, load_documents
 from geartrain.tasks.causal_lm.packing import IGNORE_INDEX, PackedSequences, pack, separates_documents
 from geartrain.tasks.causal_lm.quantization import nf4_loading_options, prepare_quantized_layers
 from geartrain.tasks.downloads import no_progress_bars
@@ -38,14 +40,21 @@ _FLOAT_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.fl
 class CausalLM(Task):
     """Fine-tune a Hugging Face causal language model on text or conversations.
 
-    A record has "messages", or "prompt" and "completion", or "text"; a text file is one record. Conversations are
-    rendered with the tokenizer's chat template. The loss covers the assistant's turns, the completion, or all of a
-    text. Trained weights are float32. AdamW does not decay biases and norms, and gradients are clipped to norm 1.
+    A record holds a conversation, a prompt and its answer, or a text; a text file is one record. Conversations are
+    rendered with the tokenizer's chat template. The loss covers the assistant's turns, the answer, or all of a text.
+    Trained weights are float32. AdamW does not decay biases and norms, and gradients are clipped to norm 1.
 
     Args:
         model: Name on the Hugging Face Hub, or a local folder, with a model and its tokenizer. Its code is never run.
-        data: A text, JSON, JSONL or Parquet file, or a pattern like "chats/*.jsonl", of at most 1 GiB in all.
+        data: A text, JSON, JSONL, CSV, TSV or Parquet file, or a pattern like "chats/*.jsonl", of at most 1 GiB in all
+            when unpacked. Files may be compressed as .gz, .bz2, .xz or, with the package zstandard, .zst.
         eval_data: The same for evaluation. Default: the last 5% of the documents in `data`, at most 512, are held out.
+        prompt_column: The field with the user's message, in a layout that is not recognized. "title+body" joins two.
+        answer_column: The field with the answer to `prompt_column`.
+        system_column: The field with the system prompt.
+        messages_column: The field with a list of messages.
+        text_column: The field with a text to learn whole. "title+body" joins two.
+        ignore_columns: Fields to read the records without, like "label+context".
         seq_len: Most tokens per sequence. 0 selects 1,024, or the model's limit if that is lower. Longer texts are
             split, and longer conversations are truncated.
         packing: Put several documents into one sequence. They do not attend to each other.
@@ -75,6 +84,12 @@ class CausalLM(Task):
     model: str = field(default="", metadata={"downloads": True})
     data: str = ""
     eval_data: str = ""
+    prompt_column: str = ""
+    answer_column: str = ""
+    system_column: str = ""
+    messages_column: str = ""
+    text_column: str = ""
+    ignore_columns: str = ""
     seq_len: int = 0
     packing: bool = True
     chat_template: str = ""
@@ -118,6 +133,10 @@ class CausalLM(Task):
     def _check_options(self) -> None:
         if not (self.model and self.data):
             raise TaskError("causal-lm needs a model and data, e.g. causal-lm:model=distilbert/distilgpt2,data=a.txt")
+        if bool(self.prompt_column) != bool(self.answer_column):
+            raise TaskError("causal-lm: prompt_column and answer_column need each other; give both")
+        if sum(map(bool, (self.answer_column, self.messages_column, self.text_column))) > 1:
+            raise TaskError("causal-lm: give only one of answer_column, messages_column and text_column")
         for option in ("seq_len", "lr", "weight_decay", "warmup_steps", "decay_steps", "lora_rank", "lora_alpha"):
             if getattr(self, option) < 0:
                 raise TaskError(f"causal-lm: {option}={getattr(self, option)} is negative; give 0 or more")
@@ -191,11 +210,20 @@ class CausalLM(Task):
         return tokenizer
 
     def _load_documents(self, seq_len: int) -> tuple[list[Document], list[Document], list[str]]:
-        """Return the documents for training and for evaluation, and notes on what was left out."""
+        """Return the documents for training and for evaluation, and notes on what is learned and left out."""
         tokenizer = self._load_tokenizer()
-        documents, notes = load_documents(self.data, tokenizer, seq_len)
+        columns = Columns(
+            prompt=self.prompt_column,
+            answer=self.answer_column,
+            system=self.system_column,
+            messages=self.messages_column,
+            text=self.text_column,
+            ignored=self.ignore_columns,
+        )
+        documents, notes = load_documents(self.data, columns, tokenizer, seq_len)
+        notes = [describe_sample(documents[0], tokenizer), *notes]
         if self.eval_data:
-            eval_documents, eval_notes = load_documents(self.eval_data, tokenizer, seq_len)
+            eval_documents, eval_notes = load_documents(self.eval_data, columns, tokenizer, seq_len)
             return documents, eval_documents, notes + eval_notes
         if len(documents) == 1:
             raise TaskError(
