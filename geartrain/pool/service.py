@@ -7,6 +7,7 @@ import hashlib
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 
 from filelock import FileLock, Timeout
 from platformdirs.unix import Unix
@@ -61,8 +62,11 @@ class JoinService:
         self.path = Unix("systemd").user_config_path / "user" / f"{self.name}.service"
         self._invite_path = pool_folder() / "service-invite"
 
-    def install(self, invite: Invite, num_workers: int | None) -> list[str]:
+    def install(self, invite: Invite, options: Sequence[str]) -> list[str]:
         """Write, enable and start the unit, which replaces an earlier one. Return warnings for the user.
+
+        Args:
+            options: Further arguments of its `geartrain join`.
 
         Raises:
             ConfigurationError: Without systemd, if the invite is revoked, or if `join` is running in a terminal.
@@ -77,7 +81,7 @@ class JoinService:
             self._invite_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path.parent.mkdir(parents=True, exist_ok=True)
             invite.write(self._invite_path)  # anyone can read a unit's command line
-            self.path.write_bytes(os.fsencode(self._unit(num_workers)))
+            self.path.write_bytes(os.fsencode(self._unit(options)))
         _systemctl("daemon-reload")
         _systemctl("enable", "--now", self.name)
         if _failure_of("loginctl", "--no-ask-password", "enable-linger") is not None:
@@ -99,10 +103,8 @@ class JoinService:
         _systemctl("daemon-reload")
         return True
 
-    def _unit(self, num_workers: int | None) -> str:
-        command = [sys.executable, "-P", "-m", "geartrain", "join", str(self._invite_path)]
-        if num_workers is not None:
-            command += ["--workers", str(num_workers)]
+    def _unit(self, options: Sequence[str]) -> str:
+        command = [sys.executable, "-P", "-m", "geartrain", "join", str(self._invite_path), *options]
         variables = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
         variables[POOL_VARIABLE] = str(pool_folder())
         return _UNIT.format(
@@ -125,7 +127,7 @@ def _require_systemd() -> None:
     if is_wsl():
         advice = "in WSL, put `systemd=true` under `[boot]` in /etc/wsl.conf, and run `wsl --shutdown`"
     raise ConfigurationError(
-        "--service needs systemd, which is not running for this user ({})\n  {}\n"
+        "a service needs systemd, which is not running for this user ({})\n  {}\n"
         "  without systemd, run `geartrain join INVITE` once, and then add this line with `crontab -e`:\n"
         "  {}",
         problem,

@@ -35,6 +35,7 @@ FIRST_LINES = {
     "serve --address vm:port": "invalid server address",
     "invite my.laptop": "invalid name",
     "join": "this machine has not joined",
+    "logs laptop": "this machine is in no pool",
     "run missing.py": "there is no script",
     "status missing": "cannot read the invite",
     "list strategies": "exact: ",

@@ -89,7 +89,7 @@ def _install_service(invite: geartrain.Invite, workers: int | None) -> None:
     from geartrain.pool.service import JoinService
 
     service = JoinService()
-    warnings = service.install(invite, workers)
+    warnings = service.install(invite, [] if workers is None else ["--workers", str(workers)])
     print_text(f"Installed and started the service {service.name}, which joins the pool as {invite.machine_name}.")
     print_notes(
         _WARNING,
