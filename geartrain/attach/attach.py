@@ -105,7 +105,7 @@ def attach(
         skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
             all-reduce of one byte per parameter tensor. If False, its gradient is zero.
         checkpoint_dir: The folder or URL for the job's own checkpoints, in which each start has its own `run-N`. By
-            default it is `.geartrain/SCRIPT`, and a script that ends normally after its last step deletes them.
+            default it is `.geartrain/SCRIPT`, which is deleted once the job has finished and the script has succeeded.
         checkpoint_every: The steps between them, or a time like "30 min"; 0: none. By default, the main node of an
             elastic job saves every ten minutes, and when it stops early. Other nodes never do, and a fixed cluster only
             if one of these three arguments is given. The loop must get its steps from `job.shard` or `job.steps`.

@@ -199,6 +199,9 @@ class ElasticSteps:
         node_state = self._node.state_dict() if self._has_begun else {}
         return {**self._loop.own_state_dict(), "recipe_changes": self._recipe.changes(), "node": node_state}
 
+    def note_checkpoint(self, step: int) -> None:
+        self._node.note_checkpoint(step)
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self._has_begun:
             raise StrategyError("an elastic job cannot move to a checkpoint; load it before the first step")

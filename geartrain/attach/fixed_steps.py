@@ -111,6 +111,9 @@ class FixedSteps:
     def state_dict(self) -> dict[str, Any]:
         return {}
 
+    def note_checkpoint(self, step: int) -> None:
+        return
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         return
 

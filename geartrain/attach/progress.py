@@ -70,6 +70,7 @@ class Progress:
         length: The number of all steps, if it is known.
         num_ended_steps: Those of this process.
         has_ended: Whether the job has no more steps for this node.
+        is_range_exhausted: Whether the script's loop over `job.epochs` or `job.steps` has run to its end.
         has_resumed_in_epoch: Whether a checkpoint has moved the loop into the middle of an epoch.
     """
 
@@ -85,6 +86,7 @@ class Progress:
         self.open_step: OpenStep | None = None
         self.num_ended_steps = 0
         self.has_ended = False
+        self.is_range_exhausted = False
         self.has_resumed_in_epoch = False
         self._completed_steps = 0
         self._counted_steps = 0  # those of the dispatcher that `_completed_steps` includes
@@ -147,6 +149,7 @@ class Progress:
     def begin_step(self, share: BatchShare) -> None:
         """Open the next step."""
         self.move_to(self.step)
+        self.is_range_exhausted = False
         self.open_step = OpenStep(self.step, share)
 
     def assign(self, work: StepWork) -> None:

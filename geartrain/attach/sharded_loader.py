@@ -181,6 +181,7 @@ class ShardedLoader:
                 self._skip_rest_of_epoch(epoch)
             if position.epoch == epoch + 1:
                 position.move_to(epoch + epochs.step, position.index)
+        self._progress.is_range_exhausted = True
 
     def _set_length(self) -> None:
         steps_per_epoch = self._progress.plan.steps_per_epoch

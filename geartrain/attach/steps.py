@@ -95,6 +95,9 @@ class StepProvider(Protocol):
     def state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint needs besides the `Progress`."""
 
+    def note_checkpoint(self, step: int) -> None:
+        """Called once a checkpoint of `step` exists."""
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`. The state may also be that of another kind of job."""
 
@@ -291,6 +294,7 @@ class StepDriver(LoopObserver):
         self.provider.share_setting(STEPS_KEY, count)
         self.end_step_if_taken()
         yield from self.iterate(load, lambda: self.step < self.provider.follow_setting(STEPS_KEY, count))
+        self.progress.is_range_exhausted = True
 
     def _take_rows(self, share: BatchShare) -> StepWork:
         num_microbatches = self.dispatcher.strategy_loop.num_microbatches

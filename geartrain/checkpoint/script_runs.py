@@ -2,6 +2,7 @@
 
 PARENT/run-3/step-00000020/             the first worker's checkpoint; see `files.py`
 PARENT/run-3/worker-1/step-00000020/    that of another worker
+PARENT/run-3/stopped-early-00000020     see `finished_runs.py`
 
 Every start of a script has its own run folder, unless it resumes one. Workers commit their checkpoints separately, so
 that each can save after another has crashed.
@@ -23,6 +24,7 @@ from geartrain.checkpoint.files import (
     rank_folder,
     remove_checkpoint,
 )
+from geartrain.checkpoint.finished_runs import RUN_PREFIX
 from geartrain.checkpoint.serialization import STATE_FILE, TENSOR_FILE, write_state
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.output_files import lock_folder, make_folder, wrap_write_errors
@@ -30,12 +32,10 @@ from geartrain.common.storage import wrap_read_errors
 from geartrain.common.stored_formats import CHECKPOINT
 from geartrain.core.trace.run_files import checksummed_json
 
-_RUN_PREFIX = "run-"
-
 
 def run_folder(parent: Path, number: int) -> Path:
     """Return the folder of a script's run. Runs are numbered from 1."""
-    return parent / f"{_RUN_PREFIX}{number}"
+    return parent / f"{RUN_PREFIX}{number}"
 
 
 def worker_folder(run: Path, rank: int) -> Path:
@@ -46,7 +46,7 @@ def worker_folder(run: Path, rank: int) -> Path:
 def list_runs(parent: Path) -> list[int]:
     """Return the numbers of the runs in `parent`, oldest first."""
     with wrap_read_errors(parent):
-        names = [path.name.removeprefix(_RUN_PREFIX) for path in parent.glob(f"{_RUN_PREFIX}*")]
+        names = [path.name.removeprefix(RUN_PREFIX) for path in parent.glob(f"{RUN_PREFIX}*")]
     return sorted(int(name) for name in names if name.isdecimal())
 
 

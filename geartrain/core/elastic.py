@@ -344,6 +344,10 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
+    def note_checkpoint(self, step: int) -> None:
+        """Let `status` name the checkpoint of `step`. Call once it has been written."""
+
+    @abstractmethod
     def leave(self, failure: str | None = None) -> None:
         """Leave at the next step. One worker may call this alone, in any thread or signal handler.
 

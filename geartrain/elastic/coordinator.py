@@ -556,10 +556,10 @@ class Coordinator(RoundProtocol):
 
     # --- the record ---------------------------------------------------------------------------------------------------
 
-    def note_checkpoint(self) -> None:
-        """Record that the loop saves its current step."""
+    def note_checkpoint(self, step: int) -> None:
+        """Record that the loop has saved `step`."""
         with self._lock:
-            self._publish(self.latest.replace(checkpoint_step=self.step))
+            self._publish(self.latest.replace(checkpoint_step=step))
 
     def leave(self, error: str | None = None) -> None:
         """Let the others wait for the next main node. This one can still commit rounds, but alone."""

@@ -404,9 +404,11 @@ class Node(ElasticNode):
     def state_dict(self) -> dict[str, Any]:
         if self.record is None:
             return {} if self._transfers is None else dict(self._setup.saved)
-        if isinstance(self._session.protocol, Coordinator):
-            self._session.protocol.note_checkpoint()
         return self.record.model_dump(include=_SAVED_FIELDS)
+
+    def note_checkpoint(self, step: int) -> None:
+        if isinstance(self._session.protocol, Coordinator):
+            self._session.protocol.note_checkpoint(step)
 
     def leave(self, failure: str | None = None) -> None:
         request = self._session.leave_request

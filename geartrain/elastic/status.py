@@ -192,7 +192,7 @@ def summarize_job(
         steps=spec.steps,
         loss=record.loss,
         seconds_since_round=max(now - record.time, 0.0),
-        checkpoint_step=record.checkpoint_step,
+        checkpoint_step=None if record.is_finished else record.checkpoint_step,  # it may have been deleted
         dropped_samples=max(record.dropped_samples, 0),
         failure=record.failure,
         nodes=tuple(nodes),

@@ -391,11 +391,13 @@ class GeartrainStrategy(DDPStrategy):
             return
         if "optimizer_states" not in checkpoint:  # it has only the weights
             super().save_checkpoint(checkpoint, filepath, storage_options)
-        elif (embedded := self._loop.embedded_state()) is not None:
+            return
+        if (embedded := self._loop.embedded_state()) is not None:
             super().save_checkpoint({**checkpoint, EMBEDDED_STATE_KEY: embedded}, filepath, storage_options)
         else:
             super().save_checkpoint(checkpoint, filepath, storage_options)
             self._loop.save_strategy_state(strategy_state_folder(filepath))
+        self._loop.note_checkpoint()
 
     def load_checkpoint(self, *args: Any, **options: Any) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(*args, **options)

@@ -217,6 +217,11 @@ class TrainingLoopAdapter:
         except Exception as error:  # the first error must reach the user
             logger.warning("Step %d was not saved: %s", job.step, error)
 
+    def note_checkpoint(self) -> None:
+        """Call once the library has written a checkpoint from which it can resume."""
+        if self.job is not None:
+            self.job.driver.provider.note_checkpoint(self.job.step)
+
     def embedded_state(self) -> dict[str, Any] | None:
         """Return the state of an elastic job if it is small and serves all workers. Call on all at the same point.
 

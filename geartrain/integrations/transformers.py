@@ -392,6 +392,7 @@ class GeartrainTrainer(Trainer):
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
         with self._loop.use_synchronized_model():
             super()._save_checkpoint(*args, **options)
+        self._loop.note_checkpoint()
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         embedded = self._loop.embedded_state()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from nats.aio.msg import Msg
 
+from geartrain.checkpoint.finished_runs import remove_listed_runs
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.job_record import JobRecord
 from geartrain.common.options import Option
@@ -96,6 +97,8 @@ class Launcher:
                 begin = time.monotonic()
                 code = await self._run_script(list(command), Path(folder))
                 result = self._meter.describe(time.monotonic() - begin)
+                if code == 0:
+                    remove_listed_runs(Path(folder))
             await report_job(self._connection, self._invite, self._offer.id, command, begin, code, result)
             await self._end_offer()
             self._remember_outputs()

@@ -4,7 +4,7 @@ import errno
 import os
 import sys
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
@@ -15,7 +15,9 @@ from torch.utils.data import DataLoader
 import geartrain as gt
 from geartrain.attach.checkpoints import loop_state
 from geartrain.attach.checkpoints import periodic as checkpoints
+from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.checkpoint import retry, script_runs
+from geartrain.checkpoint.finished_runs import remove_listed_runs
 from geartrain.common.errors import ConfigurationError, StrategyError, TaskError
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
@@ -122,14 +124,26 @@ def test_a_new_start_neither_resumes_nor_changes_an_earlier_run(tmp_path, monkey
     assert train()[1] == [8, 9]
 
 
-@pytest.mark.parametrize("has_crashed", [False, True])
-def test_default_checkpoints_go_once_the_script_has_ended_normally(has_crashed, new_script, tmp_path, monkeypatch):
+@pytest.mark.parametrize("ending", ["pass", "1 / 0", "sys.exit(1)", "raise SystemExit('cannot save')"])
+def test_default_checkpoints_go_once_the_script_has_run_to_its_end(ending, new_script, tmp_path):
     train(checkpoint_every=4)
-    if has_crashed:
-        monkeypatch.setattr(sys, "last_value", Crash(), raising=False)
-    for function, *args in new_script:
-        function(*args)
-    assert (tmp_path / ".geartrain").exists() == has_crashed
+    script = {"sys": sys}
+    with suppress(ZeroDivisionError, SystemExit):
+        exec(f"frame = sys._getframe()\n{ending}", script)
+    [(remove, run, _)] = new_script
+    remove(run, script["frame"])
+    assert (tmp_path / ".geartrain").exists() == (ending != "pass")
+    assert ending == "pass" or saved(run)[-1] == "step-00000009"
+
+
+def test_under_run_the_launcher_deletes_them(new_script, tmp_path, monkeypatch):
+    monkeypatch.setenv("GEARTRAIN_END_FILE", str(tmp_path / "ended"))
+    weights, _ = train(checkpoint_every=4)
+    checkpoints._finished_jobs.clear()
+    resumed, steps = train(resume=True)
+    assert steps == [] and torch.equal(resumed, weights) and not new_script
+    remove_listed_runs(tmp_path)
+    assert not (tmp_path / ".geartrain").exists()
 
 
 def test_the_second_job_of_a_script_does_not_resume_its_first():
@@ -211,3 +225,30 @@ def test_an_optimizer_that_is_ahead_of_the_job_is_refused():
         next(job.steps(5))
     with gt.attach(model, optimizer, strategy="ddp") as job:
         assert next(job.steps(1, 5)) == 1
+
+
+def test_a_script_that_has_stopped_early_trains_no_further(tmp_path, monkeypatch):
+    def fit(**options):
+        checkpoints._finished_jobs.clear()
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gt.attach(model, optimizer, strategy="ddp", checkpoint_every=100, **options) as job:
+            for count, _ in enumerate(job.steps(10)):
+                model(INPUTS).sum().backward()
+                optimizer.step()
+                if count == 2:
+                    break
+        return job.step
+
+    monkeypatch.setattr(FixedSteps, "is_complete", True)  # as on a main node
+    assert (fit(), fit(resume=True)) == (3, 3)
+    next(tmp_path.rglob("stopped-early-*")).unlink()
+    assert fit(resume=True) == 6
+
+
+def test_only_written_checkpoints_are_announced(monkeypatch):
+    steps = []
+    monkeypatch.setattr(FixedSteps, "note_checkpoint", lambda self, step: steps.append(step))
+    train(lr=float("inf"), checkpoint_dir="saved", checkpoint_every=4)
+    train(checkpoint_dir="saved", checkpoint_every=4)
+    assert steps == [4, 8, 9]

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.attach.data.batch_source import BatchSource
+from geartrain.checkpoint.finished_runs import remove_run
 from tests.elastic.standby import standby_by_steps
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node
@@ -597,9 +598,12 @@ def evaluating_loop(node, *, strategy="ddp", epochs=50, last_epoch=None, crash_s
 
 def test_an_early_stop_has_the_plain_order_and_leaves_no_checkpoint(job_server, tmp_path):
     def script(node):
-        atexit._clear()  # those of the fork server
-        weights = evaluating_loop(node, last_epoch=3)
-        atexit._run_exitfuncs()
+        with mock.patch("geartrain.attach.checkpoints.periodic._remove_after_success") as remove_later:
+            weights = evaluating_loop(node, last_epoch=3)
+        if node.index == 0:
+            [run] = remove_later.call_args.args
+            assert list(run.glob("stopped-early-*"))
+            remove_run(run)
         return weights
 
     nodes = run_nodes(script, job_server, tmp_path, join_step=2)

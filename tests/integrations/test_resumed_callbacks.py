@@ -58,6 +58,10 @@ def test_the_trainer_keeps_its_count_of_evaluations_without_an_improvement(monke
     assert resumed.state.global_step == 6
     assert Path(resumed.state.best_model_checkpoint).name == "checkpoint-2"
 
+    stopped = make_trainer(max_steps=8)
+    run_trainer(transformers.Trainer.train, stopped)
+    assert stopped.state.global_step == 6
+
 
 @pytest.mark.filterwarnings("ignore")
 def test_lightning_keeps_the_best_checkpoint_of_an_earlier_version(monkeypatch):
@@ -75,12 +79,12 @@ def test_lightning_keeps_the_best_checkpoint_of_an_earlier_version(monkeypatch):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    def make_trainer(max_epochs):
+    def make_trainer(max_epochs, *callbacks):
         return lightning.Trainer(
             accelerator="cpu",
             max_epochs=max_epochs,
             logger=lightning.loggers.CSVLogger("logs"),
-            callbacks=[lightning.callbacks.ModelCheckpoint(monitor="score")],
+            callbacks=[lightning.callbacks.ModelCheckpoint(monitor="score"), *callbacks],
             enable_progress_bar=False,
         )
 
@@ -95,6 +99,14 @@ def test_lightning_keeps_the_best_checkpoint_of_an_earlier_version(monkeypatch):
     assert resumed.checkpoint_callback.best_model_score == 1.0
     assert resumed.checkpoint_callback.best_model_path == best_path
     assert Path(best_path).exists()
+
+    early = make_trainer(8, lightning.callbacks.EarlyStopping("score", patience=2))
+    early.fit(Module(), loader)
+    early.save_checkpoint("stopped.ckpt")
+    monkeypatch.setenv("GEARTRAIN_RESUME", "stopped.ckpt")
+    stopped = make_trainer(8, lightning.callbacks.EarlyStopping("score", patience=2))
+    fit_with_lightning(lightning.Trainer.fit, stopped, Module(), loader)
+    assert stopped.global_step == early.global_step == 4
 
 
 @pytest.mark.parametrize("has_left", [False, True])

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import atexit
+import dis
 import logging
 import math
 import os
 import re
 import sys
+import threading
 import time
+import traceback
 from collections import Counter
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from torch.amp.grad_scaler import GradScaler
@@ -26,26 +30,24 @@ from geartrain.checkpoint.files import (
     list_checkpoints,
     rank_folder,
     read_checkpoint_metadata,
-    readable_checkpoints,
-    remove_checkpoint,
     remove_checkpoints_after,
 )
+from geartrain.checkpoint.finished_runs import IGNORE_FILE, early_stop_file, list_finished_run, remove_run
 from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.retry import CheckpointRetry
 from geartrain.checkpoint.script_runs import list_runs, lock_run, run_folder, worker_folder, write_checkpoint
 from geartrain.checkpoint.serialization import read_state, report_invalid_state
 from geartrain.common.errors import ConfigurationError, GeartrainError, NonFiniteLossError, UnitError
 from geartrain.common.output_files import lock_folder, wrap_write_errors
-from geartrain.common.storage import is_remote, parse_location, remove_empty_folders
+from geartrain.common.storage import parse_location
 from geartrain.common.units import parse_time
-from geartrain.pool.environment import END_FILE_VARIABLE
+from geartrain.pool.environment import END_FILE_VARIABLE, resume_setting
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_PARENT = ".geartrain"
 _DEFAULT_INTERVAL = "10 min"
 _SECONDS_BETWEEN_AGREEMENTS = 2.0  # on whether a checkpoint is due, if a launch has several workers
-_IGNORE_FILE = ".gitignore"
 
 _finished_jobs = Counter[Path]()
 """The jobs of this process so far, by their default folder. A script's second job must not resume its first."""
@@ -102,7 +104,7 @@ def _default_parent() -> Path:
 
 
 class LoopCheckpointer(StepObserver):
-    """Resumes a run if the user has asked for that, and saves periodically and when the loop stops before its end."""
+    """Resumes a run if the user has asked for that, and saves periodically and when the loop stops."""
 
     def __init__(self, driver: StepDriver, scaler: GradScaler | None, options: LoopCheckpointOptions) -> None:
         self._driver = driver
@@ -180,7 +182,7 @@ class LoopCheckpointer(StepObserver):
         number = lock_run(self._parent, self._lock, resume=self._resume)
         if self._is_temporary:
             with wrap_write_errors(self._parent):
-                (self._parent / _IGNORE_FILE).write_text("*\n")
+                (self._parent / IGNORE_FILE).write_text("*\n")
         return number
 
     def _describe_run(self) -> dict[str, Any]:
@@ -217,6 +219,13 @@ class LoopCheckpointer(StepObserver):
         with wrap_write_errors(own.parent):
             remove_checkpoints_after(own.parent, step)
         self._say("Resuming after step %d from %s", step, first)
+        # A script that always passes `resume=True` with its own folder may stop after some hours, to go on later.
+        stop_file = early_stop_file(run, step)
+        if (self._is_temporary or resume_setting()) and self._on_any_worker(stop_file.exists()):
+            self._say(
+                "The script had stopped its training there, so it trains no further; to go on, delete %s", stop_file
+            )
+            self._driver.progress.stop()
 
     def _last_complete_step(self, run: Path) -> int | None:
         """Return the step of the first worker's last checkpoint, or with shards, of the last that all workers have."""
@@ -284,6 +293,7 @@ class LoopCheckpointer(StepObserver):
         except GeartrainError as error:
             return error
         self._saved_step = step
+        self._driver.provider.note_checkpoint(step)
         return None
 
     # --- the end ---
@@ -307,29 +317,41 @@ class LoopCheckpointer(StepObserver):
         _finished_jobs[self._script_parent] += self._is_temporary
         if self._run is None:
             return
-        if not is_complete:
+        if is_complete:
+            self._save_finished_run(self._run)
+        else:
             self.save_before_exit()
-        elif self._is_temporary:
-            atexit.register(self._remove_run_unless_crashed, self._run)
-        elif self._driver.step != self._saved_step and (error := self._save(self._run)) is not None:
-            logger.warning("Step %d was not saved: %s", self._driver.step, error)
         self._run = None
+
+    def _save_finished_run(self, run: Path) -> None:
+        """The script may yet fail to save its model."""
+        driver = self._driver
+        if driver.step != self._saved_step and (error := self._save(run)) is not None:
+            logger.warning("Step %d was not saved: %s", driver.step, error)
+        if self._rank > 0:
+            return
+        if not (driver.progress.is_complete or driver.progress.is_range_exhausted):
+            with suppress(OSError):
+                early_stop_file(run, driver.step).write_bytes(b"")
+        if self._is_temporary:
+            _remove_after_success(run)
 
     def close(self) -> None:
         self.save_before_exit()
         self._run = None
         self._lock.close()
 
-    def _remove_run_unless_crashed(self, run: Path) -> None:
-        """Only a script that ends normally has saved its model."""
-        if hasattr(sys, "last_value") or is_remote(run):
-            return
-        folder = worker_folder(run, self._rank)
-        with suppress(OSError):
-            for checkpoint in readable_checkpoints(folder):
-                remove_checkpoint(checkpoint.path)
-            # Beside other runs, the empty folder shows that the last one has nothing to resume.
-            if len(list_runs(self._parent)) == 1 and not list_checkpoints(run):
-                (self._parent / _IGNORE_FILE).unlink(missing_ok=True)
-                remove_empty_folders(self._parent)
-                self._parent.parent.rmdir()
+
+def _remove_after_success(run: Path) -> None:
+    """Only a script that exits with 0 has saved its model."""
+    if end_file := os.environ.get(END_FILE_VARIABLE):
+        list_finished_run(Path(end_file).parent, run)
+        return
+    # Python does not tell its exit handlers of `sys.exit(1)`, so the script must have run to its end.
+    *_, (script, _) = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident or 0])
+    atexit.register(_remove_if_returned, run, script)
+
+
+def _remove_if_returned(run: Path, script: FrameType) -> None:
+    if dis.opname[script.f_code.co_code[script.f_lasti]].startswith("RETURN_"):
+        remove_run(run)

@@ -36,7 +36,17 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
             call.arguments["ckpt_path"] = checkpoint
             for callback in trainer.checkpoint_callbacks:
                 callback.load_state_dict = partial(_restore_best_checkpoints, callback)
+            for callback in trainer.early_stopping_callbacks:
+                callback.load_state_dict = partial(_restore_early_stop, callback, trainer)
         return training.call(fit, call)
+
+
+def _restore_early_stop(callback: Any, trainer: Any, state: dict[str, Any]) -> None:
+    """Replace an `EarlyStopping.load_state_dict` once. Lightning would train on until the next check."""
+    del callback.load_state_dict
+    callback.load_state_dict(state)
+    if callback.stopped_epoch > 0:
+        trainer.should_stop = True
 
 
 def _restore_best_checkpoints(callback: Any, state: dict[str, Any]) -> None:

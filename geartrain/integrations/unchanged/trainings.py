@@ -104,12 +104,13 @@ def script_training(*, is_first_process: bool) -> Iterator[Training]:
     """Count the block as one of the run's trainings."""
     is_job = has_open_job()
     begin_training(is_first_process=is_first_process)
+    number = num_finished_trainings()
     yield Training(
-        number=num_finished_trainings(),
+        number=number,
         record_file=RecordFile.of_script(),
         is_writer=is_first_process and not is_started_by_join(),
     )
-    if not is_job:  # a job counts itself, once it has ended
+    if not is_job or num_finished_trainings() == number:  # a job that has run to its end has counted itself
         count_training(is_first_process=is_first_process)
 
 

@@ -7,6 +7,7 @@ import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,21 @@ def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: 
         if checkpoint is not None:
             call.arguments["resume_from_checkpoint"] = checkpoint
             _restore_callbacks(trainer.callback_handler.callbacks, Path(checkpoint))
+            if any(map(_has_stopped_early, trainer.callback_handler.callbacks)):
+                trainer.set_initial_training_values = partial(_without_epochs, trainer)
         return training.call(train, call)
+
+
+def _has_stopped_early(callback: Any) -> bool:
+    count = getattr(callback, "early_stopping_patience_counter", 0)
+    return count > 0 and count >= callback.early_stopping_patience
+
+
+def _without_epochs(trainer: Any, *args: Any, **options: Any) -> Any:
+    """Replace `set_initial_training_values` once. The Trainer would take a step before it asks its callbacks."""
+    del trainer.set_initial_training_values
+    _, *others = trainer.set_initial_training_values(*args, **options)
+    return 0, *others
 
 
 def _restore_callbacks(callbacks: list[Any], checkpoint: Path) -> None:

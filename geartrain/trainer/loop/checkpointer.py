@@ -176,6 +176,8 @@ class Checkpointer:
             manager.wait()
         for steps, path in manager.take_completed().items():
             self._reporter.checkpoint_saved(steps, path)
+            if self._ctx.elastic is not None:
+                self._ctx.elastic.note_checkpoint(steps)
         if manager.failure is not None and manager.failure is not self._reported_failure:
             self._reported_failure = manager.failure
             self._retry.note_failure(manager.failure)
