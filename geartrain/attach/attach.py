@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
@@ -26,7 +26,7 @@ from geartrain.common.resource_limits import MAX_STATE_COPIES, memory_capacity_b
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.gradients.buckets import trainable_parameters
-from geartrain.core.hooks import TrainingLoop
+from geartrain.core.hooks import NoOpHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.core.optim.shardability import reject_lbfgs
 from geartrain.core.strategy import Requirements, Strategy, unsupported_strategy_error
@@ -34,10 +34,8 @@ from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 from geartrain.core.sync.exchange_timer import GivesHint
 from geartrain.core.sync.gradient_sync import hint_if_slow
 from geartrain.core.sync.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.pool.environment import END_FILE_VARIABLE, replace_auto, resume_setting
-
-if TYPE_CHECKING:
-    from geartrain.attach.elastic_steps import ElasticSteps
+from geartrain.pool.environment import END_FILE_VARIABLE, may_train_alone, replace_auto, resume_setting
+from geartrain.runtime.thread_ranks import thread_rank_context
 
 _HINT_PATIENCE_SECONDS = 5.0
 
@@ -141,48 +139,89 @@ def attach(
         last_backward = last_backward or (lambda: bool(accumulation.sync_gradients))
     ctx = ctx or init()
 
-    with ExitStack() as cleanup:
-        prepared = cleanup.enter_context(strategy.prepare_user_model(model))
-        replicas = None
-        if is_sharded(model):
-            from geartrain.attach.wrappers import fsdp_replicas
+    def create_job(ctx: Context) -> AttachedJob:
+        with ExitStack() as cleanup:
+            prepared = cleanup.enter_context(strategy.prepare_user_model(model))
+            replicas = None
+            if is_sharded(model):
+                from geartrain.attach.wrappers import fsdp_replicas
 
-            replicas = fsdp_replicas.sharded_replica_context(strategy, model, ctx)
-        strategy_ctx = replicas or ctx
-        loop = TrainingLoop(
-            model=model,
-            optimizer=combined_optimizer,
-            num_microbatches=num_microbatches,
-            batch_weight=_batch_weight_or_equal(batch_weight, strategy_ctx),
-            skip_unused=skip_unused,
-        )
-        _check_attachable(strategy, loop, strategy_ctx, on_shards=replicas is not None)
-        _check_memory(strategy, loop, ctx, cleanup)
-        check_same_configuration(str(strategy), loop, strategy_ctx)
-        broadcast_initial_state(loop, strategy_ctx)
+                replicas = fsdp_replicas.sharded_replica_context(strategy, model, ctx)
+            strategy_ctx = replicas or ctx
+            loop = TrainingLoop(
+                model=model,
+                optimizer=combined_optimizer,
+                num_microbatches=num_microbatches,
+                batch_weight=_batch_weight_or_equal(batch_weight, strategy_ctx),
+                skip_unused=skip_unused,
+            )
+            _check_attachable(strategy, loop, strategy_ctx, on_shards=replicas is not None)
+            _check_memory(strategy, loop, ctx, cleanup)
+            check_same_configuration(str(strategy), loop, strategy_ctx)
+            broadcast_initial_state(loop, strategy_ctx)
 
-        dispatcher = HookDispatcher(loop, strategy_ctx, last_backward, scaler)
-        if replicas is None:
-            step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
-            if isinstance(strategy, GivesHint):
-                hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
-        else:
-            step_hooks = fsdp_replicas.attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
-        cleanup.callback(step_hooks.close)
-        if step_hooks.owns_step:
-            _check_can_own_step(strategy, user_optimizers)
-        cleanup.callback(dispatcher.close)
-        dispatcher.register_hooks(step_hooks, user_optimizers)
+            dispatcher = HookDispatcher(loop, strategy_ctx, last_backward, scaler)
+            if replicas is None:
+                step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
+                if isinstance(strategy, GivesHint):
+                    hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
+            else:
+                step_hooks = fsdp_replicas.attach_to_shards(prepared, replicas, dispatcher.strategy_loop)
+            dispatcher.step_hooks = step_hooks
+            cleanup.callback(lambda: dispatcher.step_hooks.close())  # a main node that continues alone replaces them
+            if step_hooks.owns_step:
+                _check_can_own_step(strategy, user_optimizers)
+            cleanup.callback(dispatcher.close)
+            dispatcher.register_hooks(step_hooks, user_optimizers)
 
-        workers = Workers(ctx, replica_size=ctx.num_workers // strategy_ctx.num_workers)
-        driver, elastic = _create_driver(strategy, Progress(dispatcher, workers))
-        cleanup.callback(driver.close)
-        _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
-        job = AttachedJob(driver, elastic, scaler, cleanup.pop_all())
-        cleanup.callback(job.close)
-        job.register(schedulers=_as_list(schedulers), state=_as_list(state))
-        cleanup.pop_all()
-    return job
+            workers = Workers(ctx, replica_size=ctx.num_workers // strategy_ctx.num_workers)
+            driver = _create_driver(strategy, Progress(dispatcher, workers))
+            cleanup.callback(driver.close)
+            if _may_fall_back(strategy, ctx) and strategy.supports_elastic and not step_hooks.owns_step:
+                from geartrain.attach.fallback import Fallback
+
+                dispatcher.shield = Fallback(driver)
+            _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
+            job = AttachedJob(driver, scaler, cleanup.pop_all())
+            cleanup.callback(job.close)
+            job.register(schedulers=_as_list(schedulers), state=_as_list(state))
+            cleanup.pop_all()
+        return job
+
+    if ctx.elastic is None or not _may_fall_back(strategy, ctx):
+        return create_job(ctx)
+    from geartrain.attach.alone import continue_alone
+
+    try:
+        return create_job(ctx)
+    except Exception as error:
+        continue_alone(error)
+    ctx.elastic.close()
+    ctx.elastic = None
+    return create_job(ctx)  # as under `python`
+
+
+def attach_alone(model: nn.Module, optimizers: Sequence[Optimizer], strategy: Strategy) -> AttachedJob:
+    """Return a job that only gives a library its steps, for a training that `attach` refuses."""
+    from geartrain.attach.fallback import Fallback
+
+    ctx = init()
+    loop = TrainingLoop(model=model, optimizer=_combine_optimizers(optimizers), batch_weight=lambda: 1.0)
+    dispatcher = HookDispatcher(loop, ctx)
+    dispatcher.register_hooks(NoOpHooks(), optimizers)
+    driver = _create_driver(strategy, Progress(dispatcher, Workers(ctx, replica_size=1)))
+    dispatcher.shield = Fallback(driver)
+    dispatcher.shield.is_down = True
+    cleanup = ExitStack()
+    cleanup.callback(dispatcher.close)
+    cleanup.callback(driver.close)
+    return AttachedJob(driver, None, cleanup)
+
+
+def _may_fall_back(strategy: Strategy, ctx: Context) -> bool:
+    """Several workers could not agree on that in the middle of a step. `--strategy` is an explicit request."""
+    is_refused_request = replace_auto(None) is not None and not strategy.supports_elastic
+    return may_train_alone() and ctx.num_workers == 1 and thread_rank_context() is None and not is_refused_request
 
 
 def resolve_strategy(strategy: object) -> Strategy:
@@ -222,19 +261,19 @@ def _batch_weight_or_equal(batch_weight: Callable[[], float] | None, ctx: Contex
     return ValidatedBatchWeight(batch_weight, ctx)
 
 
-def _create_driver(strategy: Strategy, progress: Progress) -> tuple[StepDriver, ElasticSteps | None]:
+def _create_driver(strategy: Strategy, progress: Progress) -> StepDriver:
     ctx = progress.workers.ctx
     if os.environ.get(END_FILE_VARIABLE):
         from geartrain.attach.pool_script import begin_training
 
         begin_training(is_first_process=ctx.rank == 0)
     if not ctx.node_role.is_elastic:
-        return StepDriver(progress, FixedSteps(progress), strategy), None
+        return StepDriver(progress, FixedSteps(progress), strategy)
     from geartrain.attach.elastic_steps import ElasticSteps
 
     elastic = ElasticSteps(progress, strategy, close_job=lambda: driver.close())
     driver = StepDriver(progress, elastic, strategy)
-    return driver, elastic
+    return driver
 
 
 def _add_checkpoints(
@@ -248,7 +287,8 @@ def _add_checkpoints(
     if resume is None:
         resume = resume_setting()
     role = driver.ctx.node_role
-    if not role.is_elastic and folder is None and every is None and not resume:
+    is_under_run = may_train_alone() and thread_rank_context() is None
+    if not (role.is_elastic or is_under_run) and folder is None and every is None and not resume:
         return
     from geartrain.attach.checkpoints.periodic import LoopCheckpointer, LoopCheckpointOptions  # most loops need none
 

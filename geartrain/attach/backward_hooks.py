@@ -13,11 +13,14 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from geartrain.attach.guards.misuse import MisuseGuard
+from geartrain.attach.shield import Shield
 from geartrain.common.torch_compat import at_end_of_backward, current_graph_task_id, in_nested_backward
 
 
 class BackwardListener(Protocol):
     """What `BackwardHooks` reports. `last` says whether the pass is the last of its step."""
+
+    shield: Shield
 
     def begin_backward(self) -> None: ...
 
@@ -113,6 +116,14 @@ class BackwardHooks:
     def _on_gradient(self, parameter: Any) -> None:
         if self._is_ignoring:
             return
+        shield = self._listener.shield
+        if not shield.is_down:
+            with shield:
+                self._report_gradient(parameter)
+        if shield.is_down:
+            shield.on_gradient()
+
+    def _report_gradient(self, parameter: Any) -> None:
         self._guard.check_dtype(parameter)
         running = self._pass or self._begin_pass()
         task = current_graph_task_id()
@@ -147,4 +158,6 @@ class BackwardHooks:
         if self._pass is None or (self._pass.missing_gradients and in_nested_backward()):
             return
         self._pass = None
-        self._listener.end_backward(last=self.is_last)
+        if not self._listener.shield.is_down:
+            with self._listener.shield:
+                self._listener.end_backward(last=self.is_last)

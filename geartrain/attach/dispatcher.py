@@ -34,11 +34,12 @@ from geartrain.attach.loaded_weights import LoadedWeights
 from geartrain.attach.optimizer_hooks import Closure, OptimizerHooks
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.scaler import LossScaling
+from geartrain.attach.shield import Shield
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides
 from geartrain.core.gradients.buckets import trainable_parameters
-from geartrain.core.hooks import StepHooks, TrainingLoop
+from geartrain.core.hooks import NoOpHooks, StepHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper
 from geartrain.core.strategy_metrics import checked_metrics
 from geartrain.core.sync.batch_weights import ValidatedBatchWeight
@@ -102,6 +103,7 @@ class HookDispatcher:
         num_steps: The steps that the strategy has taken with gradients.
         stopwatch: Has the time of a timed iteration, without that in the strategy.
         look_ahead: Follows the loop if the strategy looks ahead.
+        shield: Decides what an error in a hook means for the loop.
     """
 
     step_hooks: StepHooks
@@ -119,6 +121,7 @@ class HookDispatcher:
         self._parameters = trainable_parameters(loop.model)
         self.optimizers = separate_optimizers(loop.optimizer)
         self.thread = threading.current_thread()
+        self.shield = Shield()
 
         self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
         self.backward = BackwardHooks(self, self.guard, self._parameters, loop.num_microbatches, last_backward)
@@ -232,11 +235,14 @@ class HookDispatcher:
     # --- backward ---
 
     def on_loss(self, loss: Tensor) -> None:
-        for observer in self._observers:
-            observer.on_loss(loss)
+        if not self.shield.is_down:
+            with self.shield:
+                for observer in self._observers:
+                    observer.on_loss(loss)
 
     def begin_backward(self) -> None:
         self.guard.before_backward()
+        self.shield.check()
         if not self.is_updating:
             self.phase = Phase.BACKWARD
         self._has_trained = True
@@ -287,6 +293,7 @@ class HookDispatcher:
             self.scaling.set_overflow(self.look_ahead.skips_update)
             self.look_ahead.after_sync(self.scaling.loop_scale())
         self.guard.after_sync()
+        self.shield.check()
 
     def _recompute_gradients(self) -> None:
         """Recompute this step's gradients by rerunning the closure passed to `optimizer.step()`."""
@@ -304,6 +311,8 @@ class HookDispatcher:
 
     def clipping(self, call: ClipCall) -> AbstractContextManager[None]:
         """Return the context in which the loop clips gradients."""
+        if self.shield.is_down:
+            return nullcontext()
         if call.limit < math.inf:  # otherwise it only measures the norm
             for observer in self._observers:
                 observer.on_clip(str(call))
@@ -319,18 +328,22 @@ class HookDispatcher:
 
     def unscaling(self, optimizer: Optimizer) -> AbstractContextManager[None]:
         """Return the context in which a scaler unscales the gradients."""
-        self._sync_pending_gradients()
-        self.scaling.show_overflow(optimizer)
-        return nullcontext() if self.look_ahead is None else self.look_ahead.unscaling()
+        self._prepare_for_scaler(optimizer)
+        return nullcontext() if self.look_ahead is None or self.shield.is_down else self.look_ahead.unscaling()
+
+    def _prepare_for_scaler(self, optimizer: Optimizer) -> None:
+        if not self.shield.is_down:
+            with self.shield:
+                self._sync_pending_gradients()
+                self.scaling.show_overflow(optimizer)
 
     def step_with_scaler(self, scaler: GradScaler, optimizer: Optimizer, scaler_step: Callable[[], Any]) -> Any:
         """Run `scaler_step`. If it skips the update, the strategy still takes its step, as it does in a task."""
         self.scaling.confirm_scaler(scaler)
-        self._sync_pending_gradients()
-        self.scaling.show_overflow(optimizer)
+        self._prepare_for_scaler(optimizer)
         num_updates = self._num_updates
         result = scaler_step()
-        if self._num_updates == num_updates:
+        if self._num_updates == num_updates and not self.shield.is_down:
             optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
             self.begin_update(optimizer, has_closure=False)
             if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
@@ -379,11 +392,15 @@ class HookDispatcher:
 
     def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
         """Raise `RunError` if another optimizer updates our parameters, unless the attached one is calling it."""
-        if not self._optimizer_hooks.is_stepping and not self._is_in_extra_update:
-            raise self.guard.error(
-                f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"
-                "  pass all optimizers: attach(model, [first, second])"
-            )
+        if self._optimizer_hooks.is_stepping or self._is_in_extra_update:
+            return
+        if not self.shield.is_down:
+            with self.shield:
+                raise self.guard.error(
+                    f"a second optimizer ({type(optimizer).__name__}) updates the model without being attached.\n"
+                    "  pass all optimizers: attach(model, [first, second])"
+                )
+        self.shield.before_update(optimizer, None)
 
     def _end_strategy_step(self) -> None:
         if self._has_trained and len(self._stepped_optimizers) < len(self.optimizers):  # they take turns
@@ -450,8 +467,9 @@ class HookDispatcher:
     def on_batch(self, *, is_last: bool = False, is_from_loader: bool = False) -> None:
         """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
         self.guard.on_batch(is_from_loader=is_from_loader)
-        if self.look_ahead is not None:
-            self.look_ahead.on_batch(is_last=is_last)
+        if self.look_ahead is not None and not self.shield.is_down:
+            with self.shield:
+                self.look_ahead.on_batch(is_last=is_last)
 
     def skip_step(self) -> None:
         """Pass over a step for which the strategy's `Pace` leaves no time."""
@@ -504,6 +522,31 @@ class HookDispatcher:
             self.skip_step()
         self.apply_last_mean()
         self.step_hooks.finish()
+
+    # --- once the shield is down ---
+
+    def begin_own_update(self) -> None:
+        """Follow an update in which the strategy has no part."""
+        self.phase = Phase.UPDATING
+
+    def end_own_update(self, optimizer: Optimizer) -> None:
+        """Count that update."""
+        self.phase = Phase.BETWEEN_STEPS
+        self.has_stepped = True
+        self.num_steps += optimizer is self.optimizers[-1]
+
+    def drop_strategy(self) -> None:
+        """Release the strategy and its buffers. Only the hooks of the optimizers stay, to count the steps."""
+        self.backward.remove()
+        self.backward.restart_count()
+        self.guard.remove()
+        self._remove_look_ahead()
+        self._observers.clear()
+        self.step_hooks.close()
+        self.step_hooks = NoOpHooks()
+        self.loaded_weights = LoadedWeights(self.step_hooks, self._parameters)
+        self.guard.watch(self.step_hooks)
+        self.phase = Phase.BETWEEN_STEPS
 
     def close(self) -> None:
         """Remove all hooks and unregister the loop."""

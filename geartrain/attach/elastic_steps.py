@@ -247,6 +247,12 @@ class ElasticSteps:
             raise SystemExit(_EXIT_AFTER_SIGTERM)
         logger.warning("This node has left the job after step %d, so its model is not the final one", step)
 
+    def leave(self) -> None:
+        self._node.close()
+        atexit.unregister(self._close_job)
+        self._signals.close()
+        self._ctx.elastic = None
+
     @contextmanager
     def closing(self) -> Iterator[None]:
         error = sys.exception() or getattr(sys, "last_value", None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.work_split import BatchShare
 from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.common.errors import RunError
+from geartrain.pool.environment import is_started_by_pool
 
 if TYPE_CHECKING:
     from geartrain.core.clock import Stopwatch
@@ -119,7 +121,8 @@ class FixedSteps:
 
     @property
     def is_complete(self) -> bool:
-        return self._progress.is_complete
+        # As on a main node, a pool's script that leaves its loop by itself has stopped early.
+        return self._progress.is_complete or (is_started_by_pool() and sys.exception() is None)
 
     def finish(self) -> None:
         self._dispatcher.finish()
@@ -128,6 +131,9 @@ class FixedSteps:
             for tensor in self._progress.extra_tensors().values():
                 if tensor.is_floating_point():
                     self._workers.average(tensor)
+
+    def leave(self) -> None:
+        return
 
     def closing(self) -> AbstractContextManager[None]:
         return nullcontext()

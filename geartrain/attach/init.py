@@ -41,6 +41,8 @@ def init(*, join: str | os.PathLike[str] | None = None, main: bool | None = None
     global _invite, _is_main
     ctx = thread_rank_context() or script_context()
     invite = _default_invite() if join is None else os.fspath(join)
+    if invite is None and ctx.elastic is not None and is_started_by_pool():
+        _drop_unused_node(ctx)
     if main and invite is None:
         raise ConfigurationError("{} applies only to {}", Option("main", True), Option("join"))
     if invite is not None and ctx.elastic is None:
@@ -51,6 +53,15 @@ def init(*, join: str | os.PathLike[str] | None = None, main: bool | None = None
         _invite = invite
         _is_main = main
     return ctx
+
+
+def _drop_unused_node(ctx: Context) -> None:
+    """The script may have become a node before it turned out that it must train alone."""
+    from geartrain.attach.pool_script import is_left_alone
+
+    if ctx.elastic is not None and is_left_alone():
+        ctx.elastic.close()
+        ctx.elastic = None
 
 
 def script_node() -> ElasticNode | None:

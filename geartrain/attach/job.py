@@ -9,14 +9,16 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self, cast
 
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from geartrain.attach.data.work_split import LossReduction, WorkPlan
+from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import StrategyError
+from geartrain.core.hooks import StepHooks
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 if TYPE_CHECKING:
@@ -35,23 +37,29 @@ class AttachedJob:
 
     Attributes:
         ctx: This worker's `Context`, with its `rank` and `device`. In an elastic job it covers only this node.
-        step_hooks: The running strategy, for values such as AdaScale's `progress`.
     """
 
-    def __init__(
-        self, driver: StepDriver, elastic: ElasticSteps | None, scaler: GradScaler | None, cleanup: ExitStack
-    ) -> None:
+    def __init__(self, driver: StepDriver, scaler: GradScaler | None, cleanup: ExitStack) -> None:
         self.driver = driver
-        self.elastic = elastic  # the driver's provider, in an elastic job
         self._progress = driver.progress
         self.ctx = driver.ctx
-        self.step_hooks = driver.dispatcher.step_hooks
         self._scaler = scaler
         self._cleanup = cleanup
         self._loader: ShardedLoader | None = None
         self._is_attached = True
         self._previous_stops: dict[str, int] = {}  # of `epochs` and `steps`
         atexit.register(self._close_at_exit)
+
+    @property
+    def step_hooks(self) -> StepHooks:
+        """The running strategy, for values such as AdaScale's `progress`."""
+        return self.driver.dispatcher.step_hooks
+
+    @property
+    def elastic(self) -> ElasticSteps | None:
+        """The driver's provider in an elastic job, until the main node continues alone."""
+        provider = self.driver.provider
+        return None if isinstance(provider, FixedSteps) else cast("ElasticSteps", provider)
 
     @property
     def step(self) -> int:
@@ -291,10 +299,11 @@ class AttachedJob:
 
         self._check_attached()
         self.driver.end_step_if_taken()
-        self.driver.dispatcher.loaded_weights.note_loaded_state()
         with JOB_STATE.loading(state, "given to job.load_state_dict") as strategy_state:
             progress = strategy_state.pop(PROGRESS_KEY)
-            self.step_hooks.load_state_dict(strategy_state)
+            if strategy_state or not self.ctx.node_role.is_elastic:  # a main node that was left alone has saved none
+                self.driver.dispatcher.loaded_weights.note_loaded_state()
+                self.step_hooks.load_state_dict(strategy_state)
             if progress is not None:  # or a library keeps the position
                 self.driver.load_state_dict(progress)
                 if self._scaler is not None and progress["scaler"]:

@@ -15,6 +15,7 @@ import torch
 from torch.optim import Optimizer
 
 from geartrain.attach.guards.misuse import MisuseGuard
+from geartrain.attach.shield import Shield
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.common.torch_compat import mark_optimizer_stepped
 from geartrain.core.gradients.backward import match_parameter_strides
@@ -26,6 +27,8 @@ Closure = Callable[[], Any]
 
 class UpdateListener(Protocol):
     """What `OptimizerHooks` reports."""
+
+    shield: Shield
 
     def begin_update(self, optimizer: Optimizer, *, has_closure: bool) -> None: ...
 
@@ -88,9 +91,14 @@ class OptimizerHooks:
             return None  # a subclass called super().step(), which fires the hooks again
         is_positional = len(args) > 1  # the first is the optimizer
         closure = args[1] if is_positional else kwargs.get("closure")
-        self._listener.begin_update(optimizer, has_closure=closure is not None)
+        shield = self._listener.shield
+        prepared = closure
+        if not shield.is_down:
+            with shield:
+                self._listener.begin_update(optimizer, has_closure=closure is not None)
+                prepared = self._listener.prepare_update(optimizer, closure)
         self._step_frame = _caller_frame()
-        prepared = self._listener.prepare_update(optimizer, closure)
+        prepared = shield.before_update(optimizer, prepared)
         if prepared is closure:
             return None
         if is_positional:
@@ -101,8 +109,12 @@ class OptimizerHooks:
         if _caller_frame() is not self._step_frame:
             return  # the end of a subclass's call to super().step()
         self._step_frame = None
-        self._listener.check_update(optimizer)
-        self._listener.end_update(optimizer)
+        shield = self._listener.shield
+        shield.after_update(optimizer)
+        if not shield.is_down:
+            with shield:
+                self._listener.check_update(optimizer)
+                self._listener.end_update(optimizer)
 
     # --- the strategy controls the steps ---
 

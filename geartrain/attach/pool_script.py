@@ -1,7 +1,8 @@
 """What differs for a script that `geartrain run` or `geartrain join` has started.
 
 Only its first training is a job. Another machine could reach a second one only by running the code in between, which
-may save or upload. The end file of `script_environment` has one line for each finished training.
+may save or upload. The end file of `script_environment` has one line for each finished training. Once it
+exists, even empty, the job is over for the other machines.
 """
 
 from __future__ import annotations
@@ -49,9 +50,20 @@ def num_finished_trainings() -> int:
     return max(_num_trainings, path.read_text().count("\n"))
 
 
-def has_open_job() -> bool:
-    """Return whether the environment names a job, and this script's next training belongs to it."""
+def is_first_training() -> bool:
+    """Return whether the environment names a job, and the script has not finished a training yet."""
     return bool(os.environ.get(JOIN_VARIABLE)) and num_finished_trainings() == 0
+
+
+def is_left_alone() -> bool:
+    """Return whether the main node runs that training without other machines; see `alone.py`."""
+    path = _end_file()
+    return is_first_training() and path is not None and path.exists() and not is_started_by_join()
+
+
+def has_open_job() -> bool:
+    """Return whether this script's next training belongs to a job."""
+    return is_first_training() and not is_left_alone()
 
 
 def count_training(*, is_first_process: bool) -> bool:

@@ -63,6 +63,8 @@ class ShardedLoader:
         local: Whether each node has its own dataset.
     """
 
+    _load: Callable[[BatchShare], tuple[StepWork, LoadedStep]]  # of the current epoch
+
     def __init__(
         self,
         source: BatchSource,
@@ -241,15 +243,25 @@ class ShardedLoader:
             if self._is_local:
                 return self._describe_step(share, *self._read_local_step(share))
             if reader is None or reader.index > position.index:
-                reader = self._open_epoch()
+                reader = self._open_epoch(is_repeated=reader is not None)
             return self._describe_step(share, *self._read_step(reader, share))
 
+        self._load = load
         step = None
         for step in driver.iterate(load, lambda: position.epoch == epoch):
             yield step
         if step is None or not step.ends_epoch:  # the job has ended, or has moved to another epoch
             self._unfinished_epoch = None
             self._progress.schedules.hold()
+
+    def repeat_void_step(self) -> LoadedStep | None:
+        """If the open step has just become void, leave the job and return all of its data; see `Fallback`."""
+        step = self._progress.open_step
+        if step is None or not self._driver.dispatcher.shield.settle():
+            return None
+        work, loaded = self._load(step.share)
+        self._driver.assign(step, work)
+        return loaded
 
     def _read_step(self, reader: _Reader, share: BatchShare) -> _ReadStep:
         if reader.index < self._position.index:
@@ -301,10 +313,10 @@ class ShardedLoader:
                 "  loop over job.epochs(count) or job.steps(count), instead of counting the steps yourself"
             )
 
-    def _open_epoch(self) -> _Reader:
+    def _open_epoch(self, *, is_repeated: bool) -> _Reader:
         position = self._position
         is_first = self._driver.step <= position.index
-        if self._driver.workers.is_alone and position.index == 0 and not position.is_restored:
+        if self._driver.workers.is_alone and position.index == 0 and not (position.is_restored or is_repeated):
             position.settle_order(self._source.current_order(), self._progress.step)
             steps = self._source.read_epoch(position.epoch, None, is_first=is_first)
         else:

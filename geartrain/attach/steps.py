@@ -20,6 +20,7 @@ from torch import Tensor
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare, WorkPlan, split_each_batch
 from geartrain.attach.dispatcher import LoopObserver
+from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
@@ -108,6 +109,9 @@ class StepProvider(Protocol):
     def finish(self) -> None:
         """Run the last exchanges, and give this worker the final model."""
 
+    def leave(self) -> None:
+        """Disconnect from any other nodes, because the loop goes on without them."""
+
     def closing(self) -> AbstractContextManager[None]:
         """Return the context in which the driver closes. Its end may exit the process."""
 
@@ -187,11 +191,15 @@ class StepDriver(LoopObserver):
                 self._end_step()
                 continue
 
+            self._shielded(self.dispatcher.shield.check)  # the script may have unfrozen parameters for this epoch
             work, item = load(step.share)
             if work.microbatches:
-                self.assign(step, work)
+                with self.dispatcher.shield:
+                    self.assign(step, work)
             # With look-ahead, the model has provisional weights from here on.
             self.dispatcher.on_batch(is_last=work.ends_epoch, is_from_loader=work.is_from_loader)
+            if self.dispatcher.shield.settle():
+                continue
 
             # The script runs forward, backward, its optimizers and its schedulers. The dispatcher lets the strategy
             # exchange gradients at the end of backward, or weights after the update.
@@ -199,7 +207,10 @@ class StepDriver(LoopObserver):
 
             if self.progress.open_step is not step:  # something that needs a whole step has ended it, like a checkpoint
                 continue
-            if not self.dispatcher.has_stepped:
+            # After an error, the main node goes on alone. A library repeats a void step itself, before it counts it.
+            if self.dispatcher.shield.settle(can_repeat=not self.progress.plan.is_under_library):
+                continue
+            if not self.dispatcher.has_stepped and not self.dispatcher.shield.is_down:
                 self._handle_missing_update(step, ends_epoch=work.ends_epoch)
             self._end_step()
 
@@ -208,20 +219,54 @@ class StepDriver(LoopObserver):
         progress = self.progress
         progress.schedules.release()
         self.end_step_if_taken()
+        self._settle_abandoned_step()
         if progress.open_step is not None or progress.has_ended:
             return progress.open_step
         if not self.has_started:
             self._start()
             self.has_started = True
-        self.provider.agree_on_order()
+        self._ask_provider(lambda: self.provider.agree_on_order())
         self.observer.before_step()
-        share = None if progress.has_ended else self.provider.next_share()
+        share = None if progress.has_ended else self._ask_provider(self._next_share)
         if share is None:
             progress.stop()
         else:
             progress.begin_step(share)
             self.dispatcher.begin_iteration(is_timed=self.provider.is_timed)
         return progress.open_step
+
+    def _next_share(self) -> BatchShare | None:
+        share = self.provider.next_share()
+        if share is None and not self.dispatcher.shield.is_down:
+            self.dispatcher.shield.check()  # the node may have lost its job
+        return share
+
+    def _shielded(self, action: Callable[[], None]) -> None:
+        """Run something that only sharing needs, outside of the script's passes."""
+        shield = self.dispatcher.shield
+        if not shield.is_down:
+            with shield:
+                action()
+        shield.settle()
+
+    def _settle_abandoned_step(self) -> None:
+        if self.dispatcher.shield.settle(can_repeat=not self.progress.plan.is_under_library):
+            logger.warning(
+                "The script has left its loop before it could repeat step %d, whose batch is lost", self.step + 1
+            )
+
+    def _ask_provider(self, ask: Callable[[], _Item]) -> _Item:
+        """If that ends the sharing, ask the provider that takes over."""
+        with self.dispatcher.shield:
+            return ask()
+        self.dispatcher.shield.settle()
+        return ask()
+
+    def continue_alone(self) -> None:
+        """Give the loop whole batches from now on, and leave its gradients as they are; see `Fallback`."""
+        self.provider.leave()
+        self.provider = FixedSteps(self.progress)
+        self.dispatcher.drop_strategy()
 
     def assign(self, step: OpenStep, work: StepWork) -> None:
         """Weight this worker by its micro-batches of the open step."""
@@ -275,9 +320,9 @@ class StepDriver(LoopObserver):
             self._end_step()
 
     def _end_step(self) -> None:
-        self.dispatcher.end_iteration()
+        self._shielded(self.dispatcher.end_iteration)
         step = self.progress.end_step()
-        self.provider.end_step(step, self.observer.save_before_exit)
+        self._shielded(lambda: self.provider.end_step(step, self.observer.save_before_exit))
 
     def planned_share(self, steps_ahead: int) -> BatchShare:
         """Return the share that the step `steps_ahead` after the open one will have, as far as that is known."""
@@ -334,15 +379,17 @@ class StepDriver(LoopObserver):
 
     def observe(self, loss: Tensor) -> None:
         """Implement `AttachedJob.observe`."""
-        self.dispatcher.step_hooks.observe(loss)
-        self.provider.count_loss(loss)
+        if not self.dispatcher.shield.is_down:
+            with self.dispatcher.shield:
+                self.dispatcher.step_hooks.observe(loss)
+                self.provider.count_loss(loss)
 
     def means(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value over all workers of the job."""
         means = self.workers.means(values)
         if self.ctx.node_role.is_elastic:  # its nodes meet only between steps
             self.end_step_if_taken()
-        return self.provider.job_means(means)
+        return means if self.dispatcher.shield.is_down else self.provider.job_means(means)
 
     # --- before the first step ---
 
@@ -407,7 +454,9 @@ class StepDriver(LoopObserver):
         if self.dispatcher.step_hooks.pace is not None:
             self.progress.schedules.check_all_attached("with period_seconds, a slow worker skips steps")
         if self.ctx.node_role.is_elastic:
-            self.progress.schedules.check_all_attached("a node that joins skips the earlier steps")
+            self._shielded(
+                lambda: self.progress.schedules.check_all_attached("a node that joins skips the earlier steps")
+            )
 
     def _check_optimizers_not_ahead(self) -> None:
         """The job would repeat the data and the steps of a script that has resumed without telling it."""
@@ -437,6 +486,7 @@ class StepDriver(LoopObserver):
     def finish(self) -> None:
         """Run the strategy's last exchanges."""
         self.end_step_if_taken()
+        self._settle_abandoned_step()
         self.progress.schedules.release()
         if self._num_skipped_batches > 0 and self.ctx.rank == 0:
             logger.warning(
@@ -445,7 +495,10 @@ class StepDriver(LoopObserver):
                 self.progress.num_ended_steps,
             )
         self.observer.finish(is_complete=self.provider.is_complete)
-        self.provider.finish()
+        if self.dispatcher.step_hooks.has_one_model:
+            self._shielded(self.provider.finish)
+        elif not self.dispatcher.shield.is_down:  # an error may leave half an average
+            self.provider.finish()
 
     def close(self) -> None:
         """Stop giving out steps. Called once, even after an error."""

@@ -51,6 +51,8 @@ class JobSteps:
         self._local_data = local_data
         self._coupled_loss = coupled_loss
         self._loader: ShardedLoader | None = None
+        self._own_loader = loader
+        self._is_passing_through = False
         self.source = BatchSource(loader, 1)
         self.source.exhausts_sampler = not counts_batches or self.source.loader.num_workers > 0  # they read ahead
         self.dataset = self.source.dataset
@@ -101,12 +103,25 @@ class JobSteps:
             is_under_library=True,
         )
 
+    def repeat_void_step(self) -> LoadedStep | None:
+        """See `ShardedLoader.repeat_void_step`. Call after the step's backward passes, and before its update."""
+        return None if self._loader is None else self._loader.repeat_void_step()
+
+    def pass_through(self) -> None:
+        """Yield the library's own batches after all, because the main node trains alone. Call before `connect`."""
+        self._is_passing_through = True
+
     def __len__(self) -> int:
+        if self._is_passing_through:
+            return len(self._own_loader)
         if self._local_data or self.source.num_batches is None:
             raise TypeError("the length of an epoch is not known")
         return math.ceil(self.source.num_batches / self.source.batches_per_step)
 
     def __iter__(self) -> Iterator[Any]:
+        return iter(self._own_loader) if self._is_passing_through else self._steps()
+
+    def _steps(self) -> Iterator[Any]:
         if self._loader is not None:
             for step in self._loader.steps():
                 yield self._on_step(step)

@@ -19,12 +19,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
+from geartrain.attach.alone import continue_alone
 from geartrain.attach.elastic.main_script import LoopEvaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
+from geartrain.attach.pool_script import is_left_alone
 from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.common.errors import StrategyError
-from geartrain.common.library_releases import explain_missing_names, require_attributes
+from geartrain.common.library_releases import explain_missing_names, require_attributes, require_names
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
@@ -106,12 +108,25 @@ class GeartrainStrategy(DDPStrategy):
         self._is_helper = False  # known once the processes have started
         self._embedded_state: dict[str, Any] | None = None  # of the loaded checkpoint
 
+    @staticmethod
+    def check_can_share(trainer: Any) -> None:
+        """Raise `GeartrainError` if an elastic job cannot use this trainer, as far as that is known before `fit`."""
+        require_attributes(trainer, _PRIVATE_ATTRIBUTES)
+        require_names(seed.__name__, ["_collect_rng_states", "_set_rng_states"])
+        if trainer.reload_dataloaders_every_n_epochs:
+            raise StrategyError(
+                "an elastic job divides one training loader, but this trainer reloads it.\n"
+                "  leave out reload_dataloaders_every_n_epochs"
+            )
+
     def configure_ddp(self) -> None:
         """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
 
     def on_train_start(self) -> None:
         """Attach the strategy, now that the weights and optimizer are initialized or restored."""
         super().on_train_start()
+        if self._job_steps is None and self.world_size == 1 and is_left_alone():
+            return
         trainer = self.lightning_module.trainer
         job = self._loop.attach_strategy(
             self.lightning_module,
@@ -140,6 +155,8 @@ class GeartrainStrategy(DDPStrategy):
         """Run the closure (forward and backward) before the optimizer step rather than inside it."""
         unread_losses = [closure()]
         if self.lightning_module.automatic_optimization:
+            if (step := self._repeat_void_step()) is not None:
+                self.backward(self._microbatch_loss(step.batches[0], step.index), optimizer)
             self._log_step()
 
         def get_loss() -> Any:
@@ -166,7 +183,7 @@ class GeartrainStrategy(DDPStrategy):
         if is_helper_node():
             self._leave_outputs_to_main_node()
         if trainer.state.fn == "fit" and script_node() is not None:
-            require_attributes(trainer, _PRIVATE_ATTRIBUTES)
+            self.check_can_share(trainer)
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
             self._accumulation = trainer.accumulate_grad_batches
             self._set_while_training(trainer, "accumulate_grad_batches", 1)
@@ -213,10 +230,23 @@ class GeartrainStrategy(DDPStrategy):
         trainer = self.lightning_module.trainer
         if not trainer.training or script_node() is None:
             return dataloader
-        if self._job_steps is not None or trainer.reload_dataloaders_every_n_epochs:
+        try:
+            return self._replace_loader(dataloader)
+        except Exception as error:
+            if self.world_size > 1:
+                raise
+            continue_alone(error)
+        if self._job_steps is not None:
+            self._job_steps.pass_through()
+        self._restore.close()
+        self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
+        return dataloader
+
+    def _replace_loader(self, dataloader: object) -> JobSteps:
+        trainer = self.lightning_module.trainer
+        if self._job_steps is not None:
             raise StrategyError(
-                "an elastic job divides one training loader, but this trainer has several or reloads it.\n"
-                "  combine the datasets, and leave out reload_dataloaders_every_n_epochs"
+                "an elastic job divides one training loader, but this trainer has several.\n  combine the datasets"
             )
         job_steps = JobSteps(
             dataloader,
@@ -244,7 +274,8 @@ class GeartrainStrategy(DDPStrategy):
         fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
         iter(fit_loop._data_fetcher)
         trainer = self.lightning_module.trainer
-        assert job.elastic is not None, "only an elastic job has its own steps"
+        if job.elastic is None:  # the main node trains alone
+            return
         for owner, name in self._length_settings():
             job.elastic.share_setting(name, getattr(owner, name))
         if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
@@ -293,13 +324,31 @@ class GeartrainStrategy(DDPStrategy):
     def training_step(self, *args: Any, **options: Any) -> Any:
         """Run the module's `training_step`. In an elastic job, what it logs is combined over the whole batch."""
         step = self._loaded_step
+        self._drop_logs_if_alone()
         if self._logs is None or step is None:
             return super().training_step(*args, **options)
-        with self._logs.collecting(step.microbatches[self._microbatch_index].weight):
+        weight = step.microbatches[self._microbatch_index].weight
+        if self._microbatch_index > 0:  # within `backward`
+            with self._logs.collecting(weight):
+                return super().training_step(*args, **options)
+        with self._loop.around_passes(), self._logs.collecting(weight):
             output = super().training_step(*args, **options)
+        if (whole := self._repeat_void_step()) is not None:
+            return self._run_training_step(whole.batches[0], whole.index)
         if not self.lightning_module.automatic_optimization:
             self._log_step()
         return output
+
+    def _repeat_void_step(self) -> LoadedStep | None:
+        step = None if self._job_steps is None else self._job_steps.repeat_void_step()
+        if step is not None:
+            self._loaded_step = step
+            self._microbatch_index = 0
+        return step
+
+    def _drop_logs_if_alone(self) -> None:
+        if self._loop.job is not None and self._loop.job.elastic is None:
+            self._logs = None
 
     def _log_step(self) -> None:
         if self._logs is not None and self._loaded_step is not None:
@@ -311,10 +360,17 @@ class GeartrainStrategy(DDPStrategy):
         step = self._loaded_step
         if job is None or step is None or not self.lightning_module.automatic_optimization:
             return super().backward(closure_loss, optimizer, *args, **options)
+        with self._loop.around_passes():
+            self._run_microbatches(job, step, closure_loss, optimizer, *args, **options)
+        return closure_loss
+
+    def _run_microbatches(
+        self, job: AttachedJob, step: LoadedStep, first_loss: Tensor, *args: Any, **options: Any
+    ) -> None:
         mean_loss: Any = 0
         for index, batch in enumerate(step.batches):
             self._microbatch_index = index
-            loss = closure_loss if index == 0 else self._microbatch_loss(batch, step.index)
+            loss = first_loss if index == 0 else self._microbatch_loss(batch, step.index)
             loss = loss * step.factors[index] / len(step.batches)
             mean_loss = mean_loss + loss.detach()
             is_last = index == len(step.batches) - 1
@@ -322,17 +378,19 @@ class GeartrainStrategy(DDPStrategy):
                 job.observe(mean_loss)
             with self._sync_control.no_backward_sync(self.lightning_module, enabled=not is_last):
                 # Lightning divides by the full accumulation, even in the shorter last step of an epoch.
-                super().backward(loss * step.accumulated_fraction, optimizer, *args, **options)
-        return closure_loss
+                super().backward(loss * step.accumulated_fraction, *args, **options)
 
     def _microbatch_loss(self, batch: Any, batch_index: int) -> Any:
+        output = self._run_training_step(batch, batch_index)
+        return output["loss"] if isinstance(output, Mapping) else output
+
+    def _run_training_step(self, batch: Any, batch_index: int) -> Any:
         module = self.lightning_module
         trainer = module.trainer
         batch = self.precision_plugin.convert_input(batch)
         batch = self.batch_to_device(module._on_before_batch_transfer(batch))
         arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, batch_index)
-        output = call._call_strategy_hook(trainer, "training_step", *arguments.values())
-        return output["loss"] if isinstance(output, Mapping) else output
+        return call._call_strategy_hook(trainer, "training_step", *arguments.values())
 
     def on_exception(self, exception: BaseException) -> None:
         super().on_exception(exception)

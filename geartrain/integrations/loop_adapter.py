@@ -6,7 +6,7 @@ import logging
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +15,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach.attach import attach, resolve_strategy
-from geartrain.attach.init import script_node
+from geartrain.attach.attach import attach, attach_alone, resolve_strategy
+from geartrain.attach.init import init, script_node
 from geartrain.attach.job import PROGRESS_KEY, AttachedJob
-from geartrain.attach.pool_script import num_finished_trainings
+from geartrain.attach.pool_script import is_left_alone, num_finished_trainings
 from geartrain.checkpoint.serialization import report_invalid_state
 from geartrain.common.errors import StrategyError
 from geartrain.common.stored_formats import EMBEDDED_STATE, JOB_STATE
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.hooks import StepHooks
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.pool.environment import replace_auto
@@ -88,15 +89,20 @@ class TrainingLoopAdapter:
         if self._requested_strategy is None and replace_auto(None) is None and num_finished_trainings() > 0:
             self._requested_strategy = "ddp"  # after a pool's job, an unchanged script trains as it always has
             self.strategy = resolve_strategy("ddp")
-        job = attach(
-            model,
-            optimizers,
-            strategy=self._requested_strategy,
-            num_microbatches=num_microbatches,
-            skip_unused=self._skip_unused,
-            last_backward=last_backward,
-            checkpoint_every=0,  # the library has its own
-        )
+        try:
+            job = attach(
+                model,
+                optimizers,
+                strategy=self._requested_strategy,
+                num_microbatches=num_microbatches,
+                skip_unused=self._skip_unused,
+                last_backward=last_backward,
+                checkpoint_every=0,  # the library has its own
+            )
+        except Exception:
+            if not is_left_alone() or init().num_workers > 1 or not self.strategy.supports_elastic:
+                raise
+            job = attach_alone(model, optimizers, self.strategy)
         if job.elastic is not None:
             job.register(schedulers=schedulers)
             job.elastic.set_clipping(max_grad_norm)
@@ -104,17 +110,27 @@ class TrainingLoopAdapter:
         self._ctx = job.ctx
         self._model = model
         self._optimizer = job.driver.dispatcher.strategy_loop.optimizer
-        self._step_hooks = job.step_hooks
+        self._dispatcher = job.driver.dispatcher
         return job
 
     @property
+    def _step_hooks(self) -> StepHooks:
+        return self._dispatcher.step_hooks
+
+    @property
     def _replicas_can_differ(self) -> bool:
+        if self._ctx.elastic is None and self._ctx.num_workers == 1 and is_left_alone():
+            return False
         return self.strategy.effect in ("local", "gossip") or not self._step_hooks.has_one_model
 
     def on_batch(self, *, is_last: bool) -> None:
         """Call before each forward pass, with whether an evaluation or the end of an epoch follows its step."""
         if self.job is not None:
             self.job.driver.dispatcher.on_batch(is_last=is_last)
+
+    def around_passes(self) -> AbstractContextManager[None]:
+        """See `Shield.around_passes`."""
+        return self._dispatcher.shield.around_passes()
 
     def use_shared_order(self) -> None:
         """Tell a strategy that chooses its exchange that the library divides one dataset among the workers."""
@@ -148,6 +164,8 @@ class TrainingLoopAdapter:
         if self.job is None or self._swapped is not None:  # not attached, or nested in another such block
             yield
             return
+        if self._dispatcher.shield.is_down:  # the library must not read provisional weights, nor wait for a round
+            self._dispatcher.shield.settle(can_repeat=False)
         self.job.driver.dispatcher.apply_last_mean()
         self._step_hooks.wait_for_transfers()
         self._swapped = self._synchronized_model_tensors()
@@ -208,7 +226,9 @@ class TrainingLoopAdapter:
         """On the main node of an elastic job, call the library's `save` if the error has left a whole state."""
         job = self.job
         # With several workers, the others would never join the collectives of the library's checkpoint.
-        if job is None or self._ctx.elastic is None or not job.is_main or self._ctx.num_workers > 1:
+        if job is None or not job.is_main or self._ctx.num_workers > 1:
+            return
+        if self._ctx.elastic is None and not is_left_alone():
             return
         if job.driver.progress.num_ended_steps == 0 or job.driver.dispatcher.is_updating:
             return
@@ -230,7 +250,7 @@ class TrainingLoopAdapter:
         """
         if self.job is None or self._replicas_can_differ:
             return None
-        if self._ctx.elastic is None and num_finished_trainings() == 0:
+        if self._ctx.elastic is None and num_finished_trainings() == 0 and not is_left_alone():
             return None
         hooks = self.job.state_dict()
         del hooks[JOB_STATE.key]

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
+from geartrain.attach.alone import continue_alone
 from geartrain.attach.elastic.main_script import LoopEvaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
@@ -49,6 +50,11 @@ _OVERRIDDEN_METHODS = (
     "_load_best_model",
 )
 """A release without one of them would never call ours, and so train or save something else."""
+
+
+def check_release() -> None:
+    """Raise `UnsupportedReleaseError` if Transformers lacks a method that we override."""
+    require_names("transformers.trainer:Trainer", _OVERRIDDEN_METHODS)
 
 
 class GeartrainTrainer(Trainer):
@@ -125,14 +131,23 @@ class GeartrainTrainer(Trainer):
         for name, enabled in conflicting_features.items():
             if enabled:
                 raise StrategyError(
-                    f"{name} and {self._loop.strategy.name} cannot train together; leave {name} out of the "
-                    "TrainingArguments, or train without geartrain"
+                    f"{name} and {self._loop.strategy.name} cannot train together.\n"
+                    f"  leave {name} out of the TrainingArguments"
                 )
+
+    def check_can_share(self) -> None:
+        """Raise `StrategyError` if an elastic job cannot divide this kind of training."""
+        self._check_features()
+        if hasattr(self.args, "steps_per_generation"):
+            raise StrategyError(
+                f"{type(self).__name__} keeps generated samples across steps, so an elastic job cannot divide its "
+                "batches.\n  train it on a fixed cluster with torchrun"
+            )
 
     @explain_missing_names()
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:
         """Run `Trainer.train`. Afterwards all workers have the same model."""
-        require_names("transformers.trainer:Trainer", _OVERRIDDEN_METHODS)
+        check_release()
         self._check_features()
         self._checkpoint = None
         if is_helper_node():  # it gets the state from the main node
@@ -165,18 +180,29 @@ class GeartrainTrainer(Trainer):
                 self.control.should_training_stop = True
                 self.control.should_save = job.ctx.elastic is not None and job.ctx.elastic.has_left
             return [], None
+        return step.batches[:1], self._count_items(step, device)  # `training_step` runs the others too
+
+    def _count_items(self, step: LoadedStep, device: Any) -> Any:
         counted = [batch for batch, factor in zip(step.batches, step.factors, strict=True) if factor > 0]
-        _, num_items = super().get_batch_samples(iter(counted), len(counted), device)
-        return step.batches[:1], num_items  # `training_step` runs the others too
+        return super().get_batch_samples(iter(counted), len(counted), device)[1]
 
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Any:
         """Run forward and backward. In an elastic job, do so for all of this worker's micro-batches of the step."""
         self._loop.on_batch(is_last=self.accelerator.gradient_state.end_of_dataloader)
         job = self._loop.job
         step = self._loaded_step
-        if job is None or step is None:
+        if job is None or step is None or self._job_steps is None:
             return super().training_step(model, inputs, num_items_in_batch)
+        with self._loop.around_passes():
+            loss = self._run_microbatches(model, job, step, num_items_in_batch)
+        if (whole := self._job_steps.repeat_void_step()) is not None:
+            self._loaded_step = whole
+            loss = self._run_microbatches(model, job, whole, self._count_items(whole, self.args.device))
+        if job.elastic is None:  # the Trainer's own mean is the right one from now on
+            self._job_losses = None
+        return loss
 
+    def _run_microbatches(self, model: nn.Module, job: AttachedJob, step: LoadedStep, num_items_in_batch: Any) -> Any:
         factors = step.factors
         num_items = [num_items_in_batch] * len(factors)
         if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
@@ -201,11 +227,14 @@ class GeartrainTrainer(Trainer):
 
     def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
         """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
-        assert job.ctx.elastic is not None and job.ctx.elastic.record is not None, "the job has assigned this step"
-        record = job.ctx.elastic.record
-        num_means: float = math.ceil(step.num_job_samples / (record.spec.loader_batch or step.num_job_samples))
+        loader_batch = job.driver.progress.plan.loader_batch
+        num_main_workers = 1  # if it continues alone
+        if job.ctx.elastic is not None and (record := job.ctx.elastic.record) is not None:
+            loader_batch = record.spec.loader_batch
+            num_main_workers = len(record.main.shards)
+        num_means: float = math.ceil(step.num_job_samples / (loader_batch or step.num_job_samples))
         # If it averages tokens, the Trainer multiplies every loss by its own processes.
-        num_means /= job.ctx.num_workers if self.args.average_tokens_across_devices else len(record.main.shards)
+        num_means /= job.ctx.num_workers if self.args.average_tokens_across_devices else num_main_workers
         # The exchange weights this worker by its items. It cannot know the others', and assumes as many per sample.
         own_fraction = max(1, sum(microbatch.num_counted for microbatch in step.microbatches)) / step.num_job_samples
         return [num_means * microbatch.weight / own_fraction for microbatch in step.microbatches]
@@ -248,18 +277,18 @@ class GeartrainTrainer(Trainer):
         loader = super().get_train_dataloader()
         if not self.is_in_train or script_node() is None:
             return loader
-        if hasattr(self.args, "steps_per_generation"):
-            raise StrategyError(
-                f"{type(self).__name__} keeps generated samples across steps, so an elastic job cannot divide its "
-                "batches.\n  train it on a fixed cluster with torchrun"
+        try:
+            self.check_can_share()
+            job_steps = JobSteps(
+                loader,
+                self.args.gradient_accumulation_steps,
+                on_step=lambda step: step,
+                local_data=self._local_data,
+                coupled_loss=self._coupled_loss,
             )
-        job_steps = JobSteps(
-            loader,
-            self.args.gradient_accumulation_steps,
-            on_step=lambda step: step,
-            local_data=self._local_data,
-            coupled_loss=self._coupled_loss,
-        )
+        except Exception as error:
+            continue_alone(error)
+            return loader
         self._set_while_training(self, _job_steps=job_steps, _loaded_step=None)
         # The job accumulates, finds the position in the data, and weights the workers by their tokens.
         self._set_while_training(
@@ -273,8 +302,9 @@ class GeartrainTrainer(Trainer):
         return job_steps
 
     def _connect(self, job: AttachedJob, job_steps: JobSteps) -> None:
-        assert job.elastic is not None, "only an elastic job has its own steps"
         job_steps.connect(job)
+        if job.elastic is None:  # the main node trains alone
+            return
         self._share_losses(job)
         self._set_while_training(self, _job_losses=job.elastic.metrics.losses, _num_logged_losses=0)
         for name in _SCHEDULE_ARGUMENTS:
@@ -421,9 +451,8 @@ class GeartrainTrainer(Trainer):
         job = self._loop.job
         if job is not None and job.elastic is not None:  # the other nodes get it too
             job.elastic.end_with_model(super()._load_best_model)
-            self._loop.detach_strategy()
-        else:
-            self._loop.detach_strategy()
+        self._loop.detach_strategy()
+        if job is None or job.elastic is None:
             super()._load_best_model()
 
 

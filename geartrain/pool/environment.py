@@ -21,6 +21,9 @@ STRATEGY_VARIABLE = "GEARTRAIN_STRATEGY"
 END_FILE_VARIABLE = "GEARTRAIN_END_FILE"
 """The environment variable with the `end_file` of `script_environment`."""
 
+ALONE_VARIABLE = "GEARTRAIN_MAY_TRAIN_ALONE"
+"""The internal environment variable that `geartrain run` sets for its own script, unless the user needs more nodes."""
+
 _Strategy = TypeVar("_Strategy")
 
 _STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
@@ -48,6 +51,11 @@ def script_environment(environment: Mapping[str, str], *, end_file: Path, strate
 def is_started_by_pool() -> bool:
     """Return whether `geartrain run` or `geartrain join` has started this process."""
     return bool(os.environ.get(END_FILE_VARIABLE))
+
+
+def may_train_alone() -> bool:
+    """Return whether this script should go on alone if its work cannot be shared; see `attach/alone.py`."""
+    return is_started_by_pool() and os.environ.get(ALONE_VARIABLE) == "1"
 
 
 def resume_setting() -> bool | str:

@@ -25,12 +25,13 @@ from geartrain.elastic.presence import MachineReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
-from geartrain.pool.environment import RESUME_VARIABLE, script_environment
+from geartrain.pool.environment import ALONE_VARIABLE, RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileSource
 from geartrain.pool.history import report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
 from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python
 from geartrain.pool.seeds import JobSeeds
+from geartrain.pool.server import JobServer
 from geartrain.pool.shipment import Shipment
 from geartrain.pool.speedup import SpeedupMeter
 from geartrain.pool.transfer_bar import TransferBar
@@ -63,6 +64,7 @@ class Launcher:
         content = self._source.add_bytes(self._manifest.encode())
         self._offer = JobOffer(id=random_id(), manifest=content)
 
+        self._is_alone = False
         self._meter = SpeedupMeter()
         self._record_payload = b""
         self._rival: str | None = None
@@ -83,16 +85,26 @@ class Launcher:
         requests = {subject("*", "request", invite.user): self._handle_request}
         self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
 
-    async def run(self, command: Sequence[str]) -> int:
-        """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start."""
+    async def run(self, command: Sequence[str], *, obstacle: GeartrainError | None = None) -> int:
+        """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start.
+
+        Args:
+            obstacle: Why the pool cannot be used, if that is already known. The command then runs alone.
+        """
         coroutines = [self._connection.run(), self._file_connection.run(), self._answer_requests()]
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         try:
-            await self._listen()
+            try:
+                if obstacle is not None:
+                    raise obstacle
+                await self._listen()
+            except GeartrainError as error:
+                self._stay_alone(error, tasks)
             try:
                 self._remember_start()
             except OutputError as error:  # `python` would run the script
-                self._say(f"this run cannot be resumed without its command: {error}")
+                if not self._is_alone:
+                    self._say(f"this run cannot be resumed without its command: {error}")
             with tempfile.TemporaryDirectory() as folder:
                 begin = time.monotonic()
                 code = await self._run_script(list(command), Path(folder))
@@ -111,6 +123,16 @@ class Launcher:
             for task in tasks:
                 task.cancel()
 
+    def _stay_alone(self, error: GeartrainError, tasks: Sequence[asyncio.Task[None]]) -> None:
+        """Leave the pool before the script starts, unless the user needs other machines."""
+        if self._request.min_nodes > 1:
+            raise error
+        self._say(f"running alone, because {'; '.join(map(str.strip, str(error).splitlines()))}")
+        self._is_alone = True
+        self._invite = JobServer.offline_invite()
+        for task in tasks:
+            task.cancel()
+
     async def _listen(self) -> None:
         """Make sure that the pool is free, and say who is in it."""
         deadline = time.monotonic() + _CONNECT_SECONDS
@@ -125,7 +147,7 @@ class Launcher:
         if self._rival is not None:
             raise ConfigurationError(
                 "the pool runs one job at a time, and is busy with one from {}\n"
-                "  wait for it (see `geartrain status`), or run your script without geartrain",
+                "  to get help, start again when it has ended (see `geartrain status`)",
                 self._rival,
             )
         files = self._manifest.files
@@ -147,6 +169,9 @@ class Launcher:
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
         environment.update(self._record_file.script_variables())
+        environment[ALONE_VARIABLE] = str(int(self._request.min_nodes <= 1))
+        if self._is_alone:
+            end_file.touch()
         environment.update(self._manifest.seeds.variables(folder / "starts"))
         if self._resume:
             environment[RESUME_VARIABLE] = "1"
@@ -170,10 +195,14 @@ class Launcher:
         return code
 
     async def _publish_offer(self) -> None:
+        if self._is_alone:
+            return
         payload = encode_heartbeat(self._invite.machine_name, self._offer)
         await self._connection.publish(subject(self._invite.user, "job"), payload)
 
     async def _end_offer(self) -> None:
+        if self._is_alone:
+            return
         self._offer = self._offer.replace(has_ended=True)
         await self._publish_offer()
         with suppress(TimeoutError):
@@ -201,7 +230,7 @@ class Launcher:
 
     def _read_record(self) -> None:
         heartbeat = parse_heartbeat(self._record_payload, JobRecord)
-        if heartbeat is None or (record := heartbeat.message) is None:
+        if self._is_alone or heartbeat is None or (record := heartbeat.message) is None:
             return
         self._meter.update(record)
         self._in_job |= {event.name for event in record.events if event.number > self._last_event}

@@ -35,6 +35,12 @@ def is_python(word: str) -> bool:
     return _PYTHON.fullmatch(os.path.basename(word)) is not None
 
 
+def is_extra_worker() -> bool:
+    """Return whether this process is a further copy of a script that `ScriptProcesses` has started several times."""
+    is_own = _OWNER_VARIABLE in os.environ and os.environ.get("TORCHELASTIC_RUN_ID") == os.environ[_OWNER_VARIABLE]
+    return is_own and os.environ.get("RANK", "0") != "0"
+
+
 def find_python() -> str:
     """Return the interpreter for scripts: this one if it has PyTorch, and otherwise the one on the PATH."""
     if importlib.util.find_spec("torch") is not None:

@@ -109,8 +109,9 @@ class JobServer:
         host = listening_interface(load_credentials(self._credentials_path).host).replace(ALL_INTERFACES, LOOPBACK)
         return replace(invite, address=f"{host}:{split_address(invite.address)[1]}", other_hosts=())
 
-    def offline_invite(self) -> Invite:
-        """Return an invite with which a main node trains alone, for when the server cannot start."""
+    @staticmethod
+    def offline_invite() -> Invite:
+        """Return an invite with which a main node trains alone, for when it cannot use the pool."""
         return Invite(f"{LOOPBACK}:1", "-" * 24, OWNER, "-")
 
     def invited_names(self) -> list[str]:

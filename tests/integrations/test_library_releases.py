@@ -57,6 +57,10 @@ class Trainer:
     done = run_python(tmp_path, "-c", script, **MAIN_NODE)
     assert (done.returncode, done.stdout) == (1, "predicted\n")
     assert f"cannot train with {module.partition('.')[0]} 99.0" in done.stderr
+    if method != "fit":  # whose handler reads this trainer's options
+        done = run_python(tmp_path, "-c", script, **MAIN_NODE, GEARTRAIN_MAY_TRAIN_ALONE="1")
+        assert (done.returncode, done.stdout) == (0, "predicted\ntrained\n")
+        assert "Training alone" in done.stderr and "99.0" in done.stderr
 
 
 def refusal(library, name):

@@ -11,7 +11,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.pool.environment import script_environment
+from geartrain.pool.environment import ALONE_VARIABLE, script_environment
 from tests.integrations.test_elastic_libraries import HAS_LIBRARIES
 from tests.job_server import start_server
 from tests.python_path import python_path
@@ -64,6 +64,18 @@ def test_a_plain_loop_in_a_child_interpreter_is_stopped_before_its_first_step(tm
     done = run_python(tmp_path, "-c", parent, GEARTRAIN_JOIN="invite", GEARTRAIN_MAIN="1")
     assert (done.returncode, done.stdout) == (1, "")
     assert "gt.attach(" in done.stderr and "loop.py, line 2" in done.stderr
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.parametrize("is_main", [True, False])
+def test_under_run_only_the_main_node_goes_on_with_a_plain_loop(is_main, tmp_path):
+    (tmp_path / "loop.py").write_text("import torch\ntorch.optim.SGD([torch.ones(1)]).step()\nprint('stepped')")
+    variables = {"GEARTRAIN_MAIN": "1", ALONE_VARIABLE: "1"} if is_main else {}
+    done = run_python(tmp_path, "loop.py", GEARTRAIN_JOIN="invite", **variables)
+    assert (done.returncode, done.stdout) == (0, "stepped\n" * is_main)
+    assert "loop.py, line 2" in done.stderr and (tmp_path / "ended").exists()
+    assert not is_main or done.stderr.count("\n") == 1
 
 
 def rows_in(folder):

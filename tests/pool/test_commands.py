@@ -102,7 +102,10 @@ def test_machine_runs_each_job_reports_failures_and_leaves_no_process(tmp_path):
         stored = [path.read_text() for path in (tmp_path / "laptop-pool").rglob("*") if path.is_file()]
         assert not any(secret in text for secret in (sent, kept) for text in (*stored, join.output, run.output))
         assert [seen["environment"].get(name) for name in ("SENT", "PRIVATE")] == [sent, None]
-        assert "busy" in machines.run("desktop", "run", "script.py", code=2).output
+        assert "busy" in machines.run("desktop", "run", "--min-nodes", "2", "script.py", code=2).output
+        machines.folder("other").joinpath("ended.sh").write_text('test -e "$GEARTRAIN_END_FILE"')
+        alone = machines.run("other", "run", "sh", "ended.sh", GEARTRAIN_POOL=str(tmp_path / "desktop-pool"))
+        assert "running alone, because" in alone.output and "busy" in alone.output
         (project / "stop").touch()
         run.wait(7)
         wait_until(lambda: have_ended(seen["pids"]))

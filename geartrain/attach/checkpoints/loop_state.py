@@ -46,7 +46,6 @@ class LoopState:
         self._scaler = scaler
         self._model = driver.dispatcher.strategy_loop.model
         self._optimizers = driver.dispatcher.optimizers
-        self._hooks = driver.dispatcher.step_hooks
         self.is_sharded = any(is_dtensor(parameter) for parameter in self._model.parameters())
         self._frozen_checksums = self._checksums_of_frozen_parameters()
         # A script that has loaded its own checkpoint has already decided which hyperparameters it keeps.
@@ -100,7 +99,8 @@ class LoopState:
         """Return the state. The weights and the optimizers are left out if they are those of the first worker."""
         driver = self._driver
         state: dict[str, Any] = {
-            "strategy": self._hooks.state_dict(),  # first, because it waits for transfers that change the weights
+            # First, because it waits for transfers that change the weights.
+            "strategy": driver.dispatcher.step_hooks.state_dict(),
             "progress": driver.state_dict(),
             "scaler": {} if self._scaler is None else self._scaler.state_dict(),
             "random": get_global_rng_state(),
@@ -114,7 +114,7 @@ class LoopState:
             self._advance_schedulers()
             state["schedules"] = self._schedules.copy()
             self._schedules.load(current)
-        if driver.ctx.rank == 0 or self.is_sharded or not self._hooks.has_one_model:
+        if driver.ctx.rank == 0 or self.is_sharded or not driver.dispatcher.step_hooks.has_one_model:
             state["model"] = self._model_state()
             state["optimizers"] = [_optimizer_state(optimizer) for optimizer in self._optimizers]
         return state
@@ -145,8 +145,9 @@ class LoopState:
             _load_optimizer_state(optimizer, saved)
 
         driver = self._driver
-        driver.dispatcher.loaded_weights.note_loaded_state()
-        self._hooks.load_state_dict(state["strategy"])
+        if state["strategy"]:  # a main node that was left alone has saved none
+            driver.dispatcher.loaded_weights.note_loaded_state()
+            driver.dispatcher.step_hooks.load_state_dict(state["strategy"])
         driver.load_state_dict(state["progress"])
         self._schedules.set_live(True)
         if self._scaler is not None and state["scaler"]:

@@ -106,6 +106,11 @@ class MisuseGuard:
         self.check_in_iteration()
         self._has_backward_without_batch = self._needs_batch and not self._has_batch
 
+    @property
+    def has_backward_without_batch(self) -> bool:
+        """Whether the gradients come from data that the job does not know."""
+        return self._has_backward_without_batch
+
     def check_dtype(self, parameter: Tensor) -> None:
         """Raise if the strategy's buffers no longer fit this parameter."""
         if self._step_hooks.sums_gradients and parameter.dtype != self._dtypes[id(parameter)]:

@@ -122,7 +122,8 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
     from geartrain.pool.launcher import Launcher
 
     command, shipment = _prepare(request, resume=resume)  # it fails before a server is started
-    return asyncio.run(Launcher(_launching_invite(), shipment, _say, resume=resume).run(command))
+    invite, obstacle = _launching_invite()
+    return asyncio.run(Launcher(invite, shipment, _say, resume=resume).run(command, obstacle=obstacle))
 
 
 def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]:
@@ -196,21 +197,23 @@ def _without_flags(arguments: list[str], flags: tuple[str, ...]) -> list[str]:
     return kept
 
 
-def _launching_invite() -> Invite:
-    """Return this machine's invite. If the pool's server belongs here, or there is no pool yet, start it."""
+def _launching_invite() -> tuple[Invite, GeartrainError | None]:
+    """Return this machine's invite, and the error if the pool's server belongs here, but cannot be started."""
     server = geartrain.JobServer()
     invite = server.machine_invite()
     if invite is None or server.serves(invite):
         try:
             if server.start_in_background(is_public=False):
                 _say("started the pool's server; `geartrain serve --stop` stops it")
-        except GeartrainError as error:
-            _say(f"the pool's server cannot start, so no machine can help: {error}")
-            return server.offline_invite()
+        except (GeartrainError, OSError) as error:
+            remedy = (
+                "" if isinstance(error, GeartrainError) else "\n  set GEARTRAIN_POOL to a folder that you can write"
+            )
+            return server.offline_invite(), ConfigurationError("the pool's server cannot start: {}{}", error, remedy)
         invite = server.machine_invite()
         assert invite is not None, "the server has written it"
     invite.check_can_launch()
-    return invite
+    return invite, None
 
 
 def _say(line: str) -> None:

@@ -10,10 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from geartrain.attach.pool_script import has_open_job
+from geartrain.attach.alone import continue_alone, refuse_sharing
+from geartrain.attach.attach import resolve_strategy
+from geartrain.attach.pool_script import has_open_job, is_first_training
 from geartrain.common.errors import StrategyError
-from geartrain.common.library_releases import explain_missing_names
+from geartrain.common.library_releases import explain_missing_names, require_attributes
 from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
+from geartrain.pool.environment import replace_auto
 
 
 @explain_missing_names()
@@ -22,12 +25,16 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
     # Lightning's `Tuner` and `fast_dev_run` only rehearse the training.
     if trainer.fast_dev_run or any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks):
         return fit(trainer, *args, **options)
-    if has_open_job():
+    if is_first_training():
         _end_extra_workers(trainer.num_devices)
-        package = fit.__module__.partition(".")[0]
-        integration = importlib.import_module(f"geartrain.integrations.{package}")
-        if not isinstance(trainer.strategy, integration.GeartrainStrategy):
-            _replace_strategy(trainer, integration.GeartrainStrategy)
+    if has_open_job():
+        resolve_strategy(replace_auto(None))  # a misspelled `--strategy` stays an error
+        try:
+            _use_integration(trainer, package=fit.__module__.partition(".")[0])
+        except StrategyError as error:
+            refuse_sharing(error)
+        except Exception as error:
+            continue_alone(error)
 
     call = inspect.signature(fit).bind(trainer, *args, **options)
     with script_training(is_first_process=trainer.local_rank == 0) as training:
@@ -39,6 +46,15 @@ def fit_with_lightning(fit: Callable[..., None], trainer: Any, *args: Any, **opt
             for callback in trainer.early_stopping_callbacks:
                 callback.load_state_dict = partial(_restore_early_stop, callback, trainer)
         return training.call(fit, call)
+
+
+@explain_missing_names()
+def _use_integration(trainer: Any, package: str) -> None:
+    strategy_class = importlib.import_module(f"geartrain.integrations.{package}").GeartrainStrategy
+    strategy_class.check_can_share(trainer)
+    if not isinstance(trainer.strategy, strategy_class):
+        require_attributes(trainer, ["_accelerator_connector._lazy_init_strategy"])
+        _replace_strategy(trainer, strategy_class)
 
 
 def _restore_early_stop(callback: Any, trainer: Any, state: dict[str, Any]) -> None:
@@ -77,13 +93,12 @@ def _replace_strategy(trainer: Any, strategy_class: type) -> None:
     name = type(own).__name__
     if name not in ("SingleDeviceStrategy", "DDPStrategy"):
         raise StrategyError(
-            f"Lightning's {name} cannot share its work with other machines.\n"
-            '  give the Trainer strategy="auto", or run the script without `geartrain run`'
+            f'Lightning\'s {name} cannot share its work with other machines.\n  give the Trainer strategy="auto"'
         )
     if any(hasattr(callback, "_early_exit") for callback in trainer.callbacks):
         raise StrategyError(
             "a callback that searches for the learning rate or batch size cannot run inside a shared training.\n"
-            "  search with Lightning's Tuner before `fit`, or run the script without `geartrain run`"
+            "  search with Lightning's Tuner before `fit`"
         )
 
     if name == "DDPStrategy":

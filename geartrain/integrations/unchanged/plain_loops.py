@@ -1,12 +1,18 @@
-"""Stops a script that trains outside any job."""
+"""Finds a script that trains outside any job, so that only the main node goes on with it."""
 
 from __future__ import annotations
 
+import os
 import traceback
 from pathlib import Path
 
-from geartrain.attach.pool_script import has_open_job
-from geartrain.common.library_releases import require_names
+import torch.distributed as dist
+
+from geartrain.attach.alone import continue_alone, refuse_sharing
+from geartrain.attach.pool_script import is_first_training
+from geartrain.common.errors import StrategyError
+from geartrain.common.library_releases import UnsupportedReleaseError, require_names
+from geartrain.pool.processes import is_extra_worker
 
 _PACKAGE_FOLDER = Path(__file__).parents[2]
 
@@ -30,23 +36,45 @@ its work. Add these five lines, or run it without `geartrain run`:
 
 The optimizer was about to step in {place}"""
 
-_uses_geartrain = False
+_REASON = (
+    "this script has its own training loop ({place}).\n"
+    "  add five lines: `import geartrain as gt`, `job = gt.attach(model, optimizer, schedulers=[scheduler])`, "
+    "`loader = job.shard(loader)`, `for epoch in job.epochs(epochs)` and `job.finish()`"
+)
+
+_is_checked = False
 
 
 def check_optimizer_step() -> None:
-    """Stop a script whose first optimizer step is outside any job, since every machine would train on its own."""
-    global _uses_geartrain
-    if _uses_geartrain or not has_open_job():
+    """If a script's first optimizer step is outside any job, every machine would train on its own."""
+    global _is_checked
+    if _is_checked:
         return
+    if is_first_training():
+        *callers, _, _ = traceback.extract_stack()  # without this function and its hook
+        _check_callers(callers)
+    _is_checked = True
+
+
+def _check_callers(callers: list[traceback.FrameSummary]) -> None:
     from geartrain.attach.registry import ATTACHED_LOOPS
 
-    *callers, _, _ = traceback.extract_stack()  # without this function and its hook
     # A library's training, `geartrain.train` and simulations all run below a function of geartrain.
     is_inside = any(Path(caller.filename).is_relative_to(_PACKAGE_FOLDER) for caller in callers)
-    if not is_inside and not ATTACHED_LOOPS.loops_of_this_thread():
+    if is_inside or ATTACHED_LOOPS.loops_of_this_thread():
+        return
+    try:
         for folder, (owner, method) in _TRAINING_METHODS.items():
             if any(f"/{folder}" in Path(caller.filename).as_posix() for caller in callers):
                 require_names(owner, [method])
-        own = [caller for caller in callers if "-packages" not in caller.filename] or callers
-        raise SystemExit(_FIVE_LINES.format(place=f"{own[-1].filename}, line {own[-1].lineno}."))
-    _uses_geartrain = True
+    except UnsupportedReleaseError as error:
+        continue_alone(error)
+        return
+    own = [caller for caller in callers if "-packages" not in caller.filename] or callers
+    place = f"{own[-1].filename}, line {own[-1].lineno}"
+    try:
+        refuse_sharing(StrategyError("{}", _REASON.format(place=place)))
+    except StrategyError:
+        raise SystemExit(_FIVE_LINES.format(place=f"{place}.")) from None
+    if is_extra_worker() and not dist.is_initialized():  # it would repeat the training, and write the same files
+        os._exit(0)

@@ -11,16 +11,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from geartrain.attach.pool_script import has_open_job
+from geartrain.attach.alone import continue_alone, refuse_sharing
+from geartrain.attach.pool_script import has_open_job, is_left_alone
+from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import UnsupportedReleaseError, explain_missing_names, require_names
 from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
+from geartrain.pool.environment import resume_setting
 
 
 def _import_integration() -> Any:
     """Return `GeartrainTrainer`. Raises `UnsupportedReleaseError`."""
     require_names("transformers.trainer:Trainer", ["_save_checkpoint", "_get_output_dir"])
     with explain_missing_names():
-        from geartrain.integrations.transformers import GeartrainTrainer
+        from geartrain.integrations.transformers import GeartrainTrainer, check_release
+    check_release()
     return GeartrainTrainer
 
 
@@ -28,20 +32,43 @@ def create_trainer(init: Callable[..., None], trainer: Any, *args: Any, **option
     """Handle `Trainer.__init__`, which every subclass calls."""
     integration = None
     if has_open_job():
-        with suppress(UnsupportedReleaseError):  # it may only evaluate; `run_trainer` refuses to train
+        with suppress(UnsupportedReleaseError):  # it may only evaluate; `run_trainer` gives the reason
             integration = _import_integration()
     if integration is not None and not isinstance(trainer, integration):
         own = type(trainer)
         # It keeps its name, which appears in model cards.
-        trainer.__class__ = type(own.__name__, (integration, own), {"__module__": own.__module__})
+        members = {"__module__": own.__module__, "train": _train_if_shareable(integration, own)}
+        trainer.__class__ = type(own.__name__, (integration, own), members)
         trainer.set_up_strategy()
     init(trainer, *args, **options)
+
+
+def _train_if_shareable(integration: Any, own: Any) -> Callable[..., Any]:
+    """Return a `train` that gives the trainer its own class back if the script must train alone."""
+
+    def train(trainer: Any, *args: Any, **options: Any) -> Any:
+        try:
+            trainer.check_can_share()
+        except StrategyError as error:
+            refuse_sharing(error)
+        else:
+            if not is_left_alone():
+                return integration.train(trainer, *args, **options)
+        trainer.__class__ = own
+        return trainer.train(*args, **options)
+
+    return train
 
 
 @explain_missing_names()
 def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: Any) -> Any:
     """Handle `Trainer.train`."""
-    _import_integration()
+    try:
+        _import_integration()
+    except UnsupportedReleaseError as error:
+        continue_alone(error)
+        if not resume_setting():  # otherwise a failure is better than a silent start from the beginning
+            return train(trainer, *args, **options)
     from transformers.trainer_utils import get_last_checkpoint
 
     call = inspect.signature(train).bind(trainer, *args, **options)
@@ -93,5 +120,7 @@ def _restore_callbacks(callbacks: list[Any], checkpoint: Path) -> None:
 def save_trainer(save: Callable[..., None], trainer: Any, *args: Any, **options: Any) -> None:
     """Handle `Trainer._save_checkpoint`."""
     save(trainer, *args, **options)
+    if not hasattr(trainer, "_get_output_dir"):
+        return
     trial = inspect.signature(save).bind(trainer, *args, **options).arguments.get("trial")
     note_checkpoint(trainer, Path(trainer._get_output_dir(trial), f"checkpoint-{trainer.state.global_step}"))
