@@ -222,14 +222,28 @@ class FileSelection:
                 return "excluded"
             if not is_named and self._git.ignores(name):
                 return "ignored by git"
-            if not is_named and path.is_symlink() and not path.resolve().is_relative_to(self._folder.resolve()):
-                return "a link that leads out of this folder"
+            if not is_named and path.is_symlink() and (reason := self._link_reason(path)) is not None:
+                return reason
             return self._generated_reason(name, path, is_folder=is_folder)
 
         for name, path in self._walk(folder, prefix, reason_to_skip):
             if len(self.files) > MAX_FILES + len(self._included):
                 return
             self._add_file(name, path)
+
+    def _link_reason(self, link: Path) -> str | None:
+        """A link sends the content of its target, so the rules for that apply too."""
+        folder = self._folder.resolve()
+        target = Path(os.path.realpath(link))
+        if not target.is_relative_to(folder):
+            return "a link that leads out of this folder"
+        relative = target.relative_to(folder)
+        for path in [relative, *relative.parents[:-1]] if target != folder else []:
+            name = path.as_posix()
+            is_left_out = self._is_excluded(name) or self._git.ignores(name)
+            if is_left_out or self._generated_reason(name, folder / path, is_folder=path != relative) is not None:
+                return "a link to a file that is held back"
+        return None
 
     def _walk(self, folder: Path, prefix: str, reason_to_skip: Callable[..., str | None]) -> Iterator[tuple[str, Path]]:
         """Yield the name and the path of each regular file. Links to folders are not followed."""
@@ -257,7 +271,7 @@ class FileSelection:
         except (ValueError, OSError):
             self.held_back[name] = "unreadable, or its name has unusual characters"
             return
-        if has_secret_name(name, size):
+        if has_secret_name(name, size) or (path.is_symlink() and has_secret_name(os.path.realpath(path), size)):
             self.held_back[name] = "named like a secret"
             self.secrets.add(name)
         else:

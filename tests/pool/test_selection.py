@@ -148,3 +148,16 @@ def test_large_folder_is_refused_with_its_largest_files(project, monkeypatch):
         FileSelection(project, []).check_size()
     FileSelection(project, [], include=["data"]).check_size()
     FileSelection(project, [], exclude=["data"]).check_size()
+
+
+@pytest.mark.parametrize(
+    "target", [".env", ".private/notes.txt", "ignored.txt", "scratch/notes.txt", "credentials.json"]
+)
+def test_a_link_does_not_send_what_is_held_back(project, target):
+    create(project, target, "shared.txt")
+    create(project, ".gitignore", text="ignored.txt\nscratch/\n")
+    (project / "link.txt").symlink_to(target)
+    (project / "other-link.txt").symlink_to("shared.txt")
+    selection = FileSelection(project, [])
+    assert set(selection.files) == {"train.py", "shared.txt", "other-link.txt"}
+    assert "link.txt" in selection.held_back
