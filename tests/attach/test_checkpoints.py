@@ -105,6 +105,25 @@ def test_a_script_resumes_exactly_wherever_it_has_crashed(place, step, first_ste
     torch.testing.assert_close(weights, train(is_plain=True, has_noise=True)[0], rtol=0, atol=0)
 
 
+def test_a_repeated_step_draws_the_same_noise():
+    def draw_and_crash(crash_step):
+        def visit(place, step):
+            if place == "before the update":
+                torch.rand(1)  # as a forward pass with dropout does
+                if step == crash_step:
+                    raise Crash
+
+        return visit
+
+    torch.manual_seed(0)
+    expected, _ = train(draw_and_crash(None), has_noise=True, is_plain=True)
+    torch.manual_seed(0)
+    with pytest.raises(Crash):
+        train(draw_and_crash(5), has_noise=True, checkpoint_dir="checkpoints")
+    weights, _ = train(draw_and_crash(None), has_noise=True, checkpoint_dir="checkpoints", resume=True)
+    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+
+
 def test_a_resumed_script_has_its_new_learning_rate():
     crash("before the update", 5, checkpoint_every=100)
     expected, _ = train(lambda place, step: "halve" if step == 4 else None, is_plain=True)

@@ -70,6 +70,7 @@ class LoopState:
         self._start_schedules = self._schedules.copy()
         self._start_counts = self._scheduler_counts()
         self._start_local_samples = self._position.local_samples_read
+        self._start_random = get_global_rng_state()
 
     def begin_step(self) -> None:
         """Call before each step, once the script has run its code for the end of the previous one."""
@@ -97,6 +98,15 @@ class LoopState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state. The weights and the optimizers are left out if they are those of the first worker."""
+        current = get_global_rng_state()
+        if self._driver.step == self._start_step:  # the order of the samples may depend on these generators too
+            set_global_rng_state(self._start_random)
+        try:
+            return self._collect_state()
+        finally:
+            set_global_rng_state(current)
+
+    def _collect_state(self) -> dict[str, Any]:
         driver = self._driver
         state: dict[str, Any] = {
             # First, because it waits for transfers that change the weights.
