@@ -143,7 +143,9 @@ def test_commands_work_without_the_parts(run_core, tmp_path):
         return run_core("-m", "geartrain", *text.split(), *map(str, paths))
 
     listed = re.findall(r"^  ([a-z]+)  ", command("--help"), re.MULTILINE)
-    assert " ".join(sorted(listed)) == "check compare doctor invite join list logs predict report run serve status train"
+    assert (
+        " ".join(sorted(listed)) == "check compare doctor invite join list logs predict report run serve status train"
+    )
 
     strategies = command("list strategies --json")
     assert '"diloco"' in strategies

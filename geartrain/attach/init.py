@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+from typing import TYPE_CHECKING
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.core.context import Context
-from geartrain.core.elastic import ElasticNode
 from geartrain.elastic.join import JOIN_VARIABLE, is_main_by_default, join_job
 from geartrain.pool.environment import END_FILE_VARIABLE, is_started_by_pool
 from geartrain.runtime.real.script_context import script_context
 from geartrain.runtime.thread_ranks import thread_rank_context
+
+if TYPE_CHECKING:
+    from geartrain.core.elastic import ElasticNode
 
 _invite: str | None = None
 _is_main = False

@@ -28,9 +28,9 @@ from geartrain.common.errors import RunError
 from geartrain.common.torch_compat.loop_calls import ClipCall
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
 from geartrain.core.deferred_read import read_later
-from geartrain.core.elastic import adapt_option
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.hooks import LooksAhead
+from geartrain.core.optim.group_options import adapt_option
 from geartrain.core.optim.provisional_step import GroupOptions, earlier_options, group_options
 
 # The modules' hooks are plain functions that look their loop up here, so a copy of the model takes none of it along.

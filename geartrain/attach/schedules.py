@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.common.errors import StrategyError
-from geartrain.core.elastic import load_optimizer_options, optimizer_options
+from geartrain.core.optim.group_options import load_optimizer_options, optimizer_options
 
 Schedules = dict[str, list[Any]]
 """The state of each scheduler under "schedulers", and the `optimizer_options` of each optimizer under "optimizers"."""

@@ -26,7 +26,7 @@ from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 from geartrain.core.strategy import Strategy
-from geartrain.pool.seeds import script_seed
+from geartrain.pool.environment import script_seed
 
 if TYPE_CHECKING:
     from geartrain.attach.guards.loss_guard import LossGuard

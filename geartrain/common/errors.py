@@ -28,8 +28,8 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from geartrain.common.invite_redaction import redact_invites
 from geartrain.common.options import Option
-from geartrain.common.redaction import redact_invites
 
 _MAX_LISTED_NAMES = 32
 _NUM_SIMILAR_NAMES = 8

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import ipaddress
 import os
 import re
@@ -10,9 +9,8 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from geartrain.common.invite_redaction import REDACTED, redact_invites
 from geartrain.common.secret_patterns import find_secrets, looks_random
-
-REDACTED = "[redacted]"
 
 _MIN_KNOWN_LENGTH = 8  # a shorter value, such as "1", would match ordinary text
 _SECRET_NAME = re.compile(
@@ -26,27 +24,7 @@ _SETTING = re.compile(
     r"""(?:(?<![\w-])(--[\w.-]{1,64}) +|(?<![\w.-])([\w.-]{1,64})["']?(?:=|: ))(?=["']?([^\s"',&)}]{1,500}))""",
     re.ASCII,
 )
-_BASE64_WORD = re.compile(r"[A-Za-z0-9_-]{24,}=*")
-_READABLE_TEXT = re.compile(rb"[ -~]{18}")
 _POSSIBLE_IP_ADDRESS = re.compile(r"\b\d+(?:\.\d+){3}\b|\b[0-9a-f]{4}:[0-9a-f:]*[0-9a-f]\b")
-
-
-def redact_invites(text: str) -> str:
-    """Replace each invite in `text` with "[redacted]".
-
-    An invite is text in Base64. It is recognized by that and not by its prefix, so this also finds one that was
-    mistyped, cut off, or split into lines.
-    """
-    return _BASE64_WORD.sub(_redact_word, text)
-
-
-def _redact_word(match: re.Match[str]) -> str:
-    word = match[0].rstrip("=")
-    for start in range(4):  # a fragment can begin anywhere in a group of four characters
-        length = (len(word) - start) // 4 * 4
-        if _READABLE_TEXT.search(base64.urlsafe_b64decode(word[start : start + length])):
-            return REDACTED
-    return match[0]
 
 
 def redact_secrets(text: str, known: Iterable[str] = ()) -> str:

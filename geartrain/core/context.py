@@ -24,11 +24,11 @@ from geartrain.core.adaptation import ExchangeAdapter
 from geartrain.core.clock import Clock, Stopwatch
 from geartrain.core.control_plane import ControlPlane
 from geartrain.core.datagrams import DatagramEndpoint
-from geartrain.core.elastic import ElasticNode
 from geartrain.core.membership import AllWorkers, Members, Membership, MemberSource, SharedState
 from geartrain.core.node_role import NodeRole
 
 if TYPE_CHECKING:
+    from geartrain.core.elastic import ElasticNode
     from geartrain.core.hooks import StepHooks, TrainingLoop
     from geartrain.core.task.definition import Task
     from geartrain.core.worker import Service, Worker

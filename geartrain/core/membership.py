@@ -62,6 +62,13 @@ class SharedState(Protocol):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None: ...
 
 
+class RepeatStep(Exception):
+    """Raised by `Membership.start_round` if the job `repeats_steps` and the step's assignment is no longer valid.
+
+    The loop discards the step, and calls `begin_step` again without `end_step`.
+    """
+
+
 class Membership(ABC):
     """Agrees with the other workers on the members and the outcome of each round. See `Context.membership`."""
 

@@ -24,10 +24,10 @@ from typing import Any, TypeVar
 
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobRecord, Report
-from geartrain.core.elastic import Loop, LoopSetup, RepeatStep
+from geartrain.core.elastic import Loop, LoopSetup
 from geartrain.core.gradients.finite import UpdateNorms
 from geartrain.core.hooks import LooksAhead, StepHooks
-from geartrain.core.membership import DelayableMembership, Members, SharedState
+from geartrain.core.membership import DelayableMembership, Members, RepeatStep, SharedState
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.monitor import WatchedExchange
 from geartrain.elastic.protocol import RoundProtocol

@@ -18,10 +18,11 @@ from torch import Tensor
 from geartrain.common.devices import synchronize
 from geartrain.common.job_record import JobRecord
 from geartrain.common.torch_compat.introspection import tree_leaves
-from geartrain.core.elastic import Loop, LoopSetup, load_optimizer_options, optimizer_options
+from geartrain.core.elastic import Loop, LoopSetup
 from geartrain.core.membership import SharedState
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.model.quantized import quantized_entries
+from geartrain.core.optim.group_options import load_optimizer_options, optimizer_options
 from geartrain.elastic.admission import DownloadEstimate
 from geartrain.elastic.presence import DownloadRequest, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id

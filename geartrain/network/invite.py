@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError, FormatVersionError
+from geartrain.common.invite_redaction import redact_invites
 from geartrain.common.options import Option
 from geartrain.common.output_files import write_private_file
-from geartrain.common.redaction import redact_invites
 
 INVITE_PREFIX = "gt1-"
 """Its number is the version of the format. Users' scripts search for it, to find invites and to hide them."""

@@ -24,6 +24,9 @@ END_FILE_VARIABLE = "GEARTRAIN_END_FILE"
 ALONE_VARIABLE = "GEARTRAIN_MAY_TRAIN_ALONE"
 """The internal environment variable that `geartrain run` sets for its own script, unless the user needs more nodes."""
 
+SEED_VARIABLE = "GEARTRAIN_SEED"
+"""The internal environment variable with a job's seed, a colon, and the folder that counts its interpreters."""
+
 _Strategy = TypeVar("_Strategy")
 
 _STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
@@ -46,6 +49,12 @@ def script_environment(environment: Mapping[str, str], *, end_file: Path, strate
     if strategy is not None:
         variables[STRATEGY_VARIABLE] = strategy
     return variables
+
+
+def script_seed() -> int | None:
+    """Return the seed with which a pool has started this script, if one has."""
+    seed, _, folder = os.environ.get(SEED_VARIABLE, "").partition(":")
+    return int(seed) if folder else None
 
 
 def is_started_by_pool() -> bool:

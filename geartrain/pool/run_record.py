@@ -22,9 +22,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import wrap_write_errors, write_private_file
 from geartrain.common.stored_formats import LAST_RUN
 from geartrain.common.user_folders import cache_folder
-from geartrain.pool.environment import RUN_VARIABLE
+from geartrain.pool.environment import RUN_VARIABLE, script_seed
 from geartrain.pool.files import KnownHash
-from geartrain.pool.seeds import script_seed
 from geartrain.pool.selection import FileListing
 from geartrain.pool.server import pool_folder
 

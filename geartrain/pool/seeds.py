@@ -11,9 +11,7 @@ import secrets
 from pathlib import Path
 
 from geartrain.common.job_record import Message
-
-SEED_VARIABLE = "GEARTRAIN_SEED"
-"""The internal environment variable with a job's seed, a colon, and the folder that counts its interpreters."""
+from geartrain.pool.environment import SEED_VARIABLE
 
 _MAX_SEED = 2**32 - 1  # of PYTHONHASHSEED, for which 0 means no randomization
 
@@ -36,9 +34,3 @@ class JobSeeds(Message):
         """Return the environment for one start of a command, and create `folder` for it."""
         folder.mkdir()
         return {SEED_VARIABLE: f"{self.seed}:{folder.absolute()}", "PYTHONHASHSEED": self.hash_seed}
-
-
-def script_seed() -> int | None:
-    """Return the seed with which a pool has started this script, if one has."""
-    seed, _, folder = os.environ.get(SEED_VARIABLE, "").partition(":")
-    return int(seed) if folder else None

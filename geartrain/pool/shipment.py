@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.redaction import REDACTED, redact_arguments
+from geartrain.common.invite_redaction import REDACTED
+from geartrain.common.redaction import redact_arguments
 from geartrain.pool.files import FileSource
 from geartrain.pool.messages import Manifest
 from geartrain.pool.processes import is_python

@@ -16,7 +16,8 @@ from torch import nn
 from geartrain.common.errors import NodeRefusedError, RunError
 from geartrain.common.job_record import JobSpec
 from geartrain.common.torch_compat.compiler import is_any_thread_compiling
-from geartrain.core.elastic import LoopSetup, NodeCapacity, RepeatStep, Work
+from geartrain.core.elastic import LoopSetup, NodeCapacity, Work
+from geartrain.core.membership import RepeatStep
 from geartrain.elastic import admission, coordinator, session
 from geartrain.network.group import to_message
 from tests.elastic.memory import MemoryServer

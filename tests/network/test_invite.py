@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.redaction import redact_invites
+from geartrain.common.invite_redaction import redact_invites
 from geartrain.network.invite import Invite
 
 INVITE = Invite("10.8.0.2:4333", "f-_9" * 6, "laptop", "t" * 24, False, other_hosts=("[fd00::2]", "desktop"))

@@ -20,7 +20,7 @@ import pytest
 import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.redaction import redact_invites
+from geartrain.common.invite_redaction import redact_invites
 from geartrain.elastic.state_transfer import PackedState, receive_state
 from geartrain.network.channel import wire_id
 from geartrain.network.chunks import ChunkHeader, FrameKind

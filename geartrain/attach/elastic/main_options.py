@@ -13,7 +13,8 @@ from torch import Tensor
 from geartrain.attach.dispatcher import HookDispatcher
 from geartrain.common.job_record import Report
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
-from geartrain.core.elastic import ElasticNode, load_optimizer_options, optimizer_options
+from geartrain.core.elastic import ElasticNode
+from geartrain.core.optim.group_options import load_optimizer_options, optimizer_options
 
 
 class MainOptions:

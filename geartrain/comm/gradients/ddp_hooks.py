@@ -21,7 +21,6 @@ from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.gradients.shared_state import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.core.context import Context
-from geartrain.core.elastic import RepeatStep
 from geartrain.core.gradients.buckets import (
     Bucket,
     BucketLayout,
@@ -32,7 +31,7 @@ from geartrain.core.gradients.buckets import (
 )
 from geartrain.core.gradients.finite import BufferGuard
 from geartrain.core.hooks import TaskLoop, TrainingLoop, WorkerGroups
-from geartrain.core.membership import Members
+from geartrain.core.membership import Members, RepeatStep
 from geartrain.core.optim.hyperparameters import sgd_momentum
 from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor
 
-from geartrain.core.elastic import adapt_option
 from geartrain.core.hooks import TrainingLoop
 from geartrain.core.model.quantized import quantized_entries
+from geartrain.core.optim.group_options import adapt_option
 
 _KERNEL_OPTIONS = ("fused", "foreach", "capturable")
 """The options of an optimizer that each node chooses for its own device."""

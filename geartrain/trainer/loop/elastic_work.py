@@ -17,7 +17,8 @@ from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.core.context import Context
-from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, RepeatStep, Work
+from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, Work
+from geartrain.core.membership import RepeatStep
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources

@@ -17,7 +17,7 @@ from geartrain.common.compute_accounting import untimed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import RankView
 from geartrain.core.context import Context
-from geartrain.core.elastic import RepeatStep
+from geartrain.core.membership import RepeatStep
 from geartrain.core.protocols import (
     HasOptimizerStep,
 )

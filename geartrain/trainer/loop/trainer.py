@@ -40,7 +40,7 @@ from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import AdapterFactory, Context
-from geartrain.core.elastic import RepeatStep
+from geartrain.core.membership import RepeatStep
 from geartrain.core.node_role import NodeRole
 from geartrain.core.optim.optimizer_step import OptimizerStep, collect_optimizers
 from geartrain.core.protocols import (
