@@ -182,7 +182,7 @@ def _user_config_folder() -> Path:
 
 def _read_settings(folder: Path) -> dict[str, str]:
     """Return the section `core` of git's configuration. Only git itself follows its includes."""
-    if (listing := _ask_git(folder, "config", "--list")) is not None:
+    if (listing := _ask_git(folder, "config", "-l")) is not None:
         entries = (entry.partition("\n") for entry in listing if entry.startswith("core."))
         return {key.removeprefix("core."): value for key, _, value in entries}
     parser = configparser.ConfigParser(
