@@ -72,7 +72,9 @@ def print_table(console: Console, table: Table) -> None:
     columns = [[_cell_text(cell) for cell in (column.header, *column.cells)] for column in table.columns]
     widths = _fit_widths([measure_renderables(console, options, cells) for cells in columns])
 
-    layout = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=(0, 1, 0, 0), pad_edge=False, border_style="dim")
+    fits_only_if_tight = sum(widths) + len(widths) - 1 <= TERMINAL_WIDTH < sum(widths) + _COLUMN_GAP * (len(widths) - 1)
+    padding = (0, 0 if fits_only_if_tight else 1, 0, 0)
+    layout = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=padding, pad_edge=False, border_style="dim")
     for column, cells, width in zip(table.columns, columns, widths, strict=True):
         layout.add_column(cells[0], justify=column.justify, width=width)
     for index, row in enumerate(table.rows, start=1):

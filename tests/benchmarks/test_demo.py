@@ -54,7 +54,7 @@ def test_demo_trains_twice_survives_a_killed_node_and_compares(workdir, monkeypa
     monkeypatch.setenv("DEMO_TEST", str(workdir))
     # So short a job would end without the second node, unless it waits for it.
     demo.run_demo(seconds_alone=0, run_options=["--min-nodes", "2"], seeds=1)
-    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
+    assert [line for line in capsys.readouterr().out.splitlines() if len(line) > 80] == []
     assert not (workdir / "users-pool").exists()
     assert not [process for process in processes_with(str(workdir)) if "geartrain-demo-" in str(process.environ())]
 
