@@ -28,6 +28,7 @@ from geartrain.simulator.cluster.spec import Cluster
 _COLUMNS = ("time", "node", "available", "bandwidth")
 _TRUTH_VALUES = dict.fromkeys(("1", "1.0", "true", "yes"), True) | dict.fromkeys(("0", "0.0", "false", "no"), False)
 _DECIMAL_COMMA = re.compile(r"(?<=\d),(?!\d{3}(?!\d))")  # before three digits, it may separate thousands
+_THOUSANDS_POINT = re.compile(r"[1-9]\d{0,2}\.\d{3}(?!\d)")  # as spreadsheets that separate cells with ";" write it
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,11 @@ def parse_availability(text: str, location: str, cluster: Cluster) -> list[Injec
                 raise ValueError(
                     f"it has {len(cells)} cell(s); expected {len(header.names)}: {', '.join(header.names)}"
                 )
-            row = _parse_row({name: cell.strip() for name, cell in zip(header.names, cells, strict=False)}, cluster)
+            values = {name: cell.strip() for name, cell in zip(header.names, cells, strict=False)}
+            for name in ("time", "bandwidth"):
+                if header.separator == ";" and _THOUSANDS_POINT.match(values.get(name, "")):
+                    raise ValueError(f"{values[name]!r} is ambiguous; remove its point, or add a fourth decimal")
+            row = _parse_row(values, cluster)
             rows = rows_by_node.setdefault(row.node, [])
             if rows and row.time <= rows[-1].time:
                 raise ValueError(f"its time is not after that of the previous row of {cluster.node_name(row.node)}")

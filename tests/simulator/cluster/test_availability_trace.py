@@ -87,9 +87,10 @@ def test_trace_as_a_spreadsheet_saves_it(tmp_path, text):
     assert load(tmp_path, text) == load(tmp_path, HEADER + "1.5,phone-0,1,2.5 Mbit/s\n9,phone-1,0,\n")
 
 
-def test_comma_that_may_separate_thousands_is_refused(tmp_path):
-    with pytest.raises(ClusterError, match="row 3: '1,200'"):
-        load(tmp_path, "Title\ntime;node;available\n1,200;phone-0;0\n")
+@pytest.mark.parametrize("time", ["1,200", "1.200"])
+def test_number_that_may_have_a_thousands_separator_is_refused(tmp_path, time):
+    with pytest.raises(ClusterError, match=f"row 3: '{time}'"):
+        load(tmp_path, f"Title\ntime;node;available\n{time};phone-0;0\n")
 
 
 def test_keys_and_keywords_of_a_cluster_file_have_any_case():
