@@ -279,20 +279,25 @@ def test_result_says_what_was_not_trained_on(chat_model, tmp_path):
     chats = [chat("gear", "turns"), chat("gear", "the " * 11 + "wheel"), chat("gear")]
     data = write_jsonl(tmp_path / "data.jsonl", [{"messages": messages} for messages in chats])
     task = f"causal-lm:model={chat_model},data={data},seq_len=8"
-    _, truncated, unanswered = gt.train(task, steps=1, batch=1, engine="simulated", cluster="ethernet-10g").notes
+    truncated, unanswered = gt.train(task, steps=1, batch=1, engine="simulated", cluster="ethernet-10g").notes
     assert re.findall(r"\d+ of \d+|\d+%", truncated) == ["1 of 3", "60%"]
     assert unanswered.startswith("1 of 3")
 
 
-def test_options_name_the_columns_and_notes_show_what_is_learned(chat_model, tmp_path):
+def test_options_name_the_columns_and_notes_show_what_is_learned(chat_model, tmp_path, capsys):
     (tmp_path / "faq.csv").write_text("Id;Rules;Title;Body;Reply;label\n" + "7;small;the;gear;turns;x\n" * 2)
     columns = "prompt_column=Title+body,answer_column=reply,system_column=rules,ignore_columns=label"
-    sample, unused = get_task(f"Causal-LM:Model={chat_model},data={tmp_path}/faq.csv,{columns}").notes
-    assert sample.splitlines()[1:] == [
+    task = get_task(f"Causal-LM:Model={chat_model},data={tmp_path}/faq.csv,{columns}")
+    [unused] = task.notes
+    assert task.sample_preview.splitlines()[1:] == [
         "  given   'system small <end> user the gear <end> assistant'",
         "  learned 'turns <end>'",
     ]
     assert unused.endswith("not used: 'id'")
+
+    gt.train(task, steps=1, batch=1, engine="simulated", cluster="ethernet-10g", out=tmp_path / "run", progress=True)
+    assert "learned 'turns <end>'" in capsys.readouterr().err
+    assert not [path for path in (tmp_path / "run").rglob("*.json") if "turns <end>" in path.read_text()]
 
 
 def test_weight_applies_in_a_template_that_marks_the_turns(chat_model, tmp_path):
@@ -314,7 +319,7 @@ def test_json_values_are_read_as_they_were_written(tmp_path):
 
 def test_steps_after_the_end_of_the_schedule_are_noted(tiny_model, text):
     task = f"causal-lm:model={tiny_model},data={text},seq_len={SEQ_LEN},decay_steps=1"
-    _, note = gt.train(task, steps=3, engine="simulated", cluster="ethernet-10g").notes
+    [note] = gt.train(task, steps=3, engine="simulated", cluster="ethernet-10g").notes
     assert "decay_steps=3" in note
 
 

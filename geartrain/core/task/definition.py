@@ -139,6 +139,7 @@ class Task(CloudpickleMixin):
         quantized: Whether frozen weights are stored in 4 bits. Such a model cannot be split across workers.
         keeps_vocabulary: Whether pretrained embeddings are never resized, so that PEFT adapters are saved without them.
         notes: Warnings about the data, such as truncated samples, which are shown before training.
+        sample_preview: A sample for that display. Unlike the notes, it is in no file and no report.
         batch_per_worker: The default local batch size.
         lr_scale: Multiplier of all scheduled learning rates; see `with_lr_scale`.
 
@@ -154,6 +155,7 @@ class Task(CloudpickleMixin):
     quantized = False
     keeps_vocabulary: bool = False
     notes: tuple[str, ...] = ()
+    sample_preview: str | None = None
     batch_per_worker: int = DEFAULT_BATCH_PER_WORKER
     lower_is_better: frozenset[str] = frozenset(
         {

@@ -210,7 +210,7 @@ class CausalLM(Task):
         return tokenizer
 
     def _load_documents(self, seq_len: int) -> tuple[list[Document], list[Document], list[str]]:
-        """Return the documents for training and for evaluation, and notes on what is learned and left out."""
+        """Return the documents for training and for evaluation, and notes on what is left out. Set `sample_preview`."""
         tokenizer = self._load_tokenizer()
         columns = Columns(
             prompt=self.prompt_column,
@@ -221,7 +221,7 @@ class CausalLM(Task):
             ignored=self.ignore_columns,
         )
         documents, notes = load_documents(self.data, columns, tokenizer, seq_len)
-        notes = [describe_sample(documents[0], tokenizer), *notes]
+        object.__setattr__(self, "sample_preview", describe_sample(documents[0], tokenizer))
         if self.eval_data:
             eval_documents, eval_notes = load_documents(self.eval_data, columns, tokenizer, seq_len)
             return documents, eval_documents, notes + eval_notes

@@ -270,8 +270,9 @@ def start_run(
         trainer = replace(trainer, worker_recipe=recipe)
     if startup.disks.is_leader(launch.rank):
         begin_output(options, startup)  # only now, so that an invalid request changes nothing
+    notes = result.notes if run.task.sample_preview is None else (run.task.sample_preview, *result.notes)
     with (
-        open_progress_display(options.progress if launch.rank == 0 else False, result.notes) as display,
+        open_progress_display(options.progress if launch.rank == 0 else False, notes) as display,
         callbacks.attach(trainer, result, display) as observed,
     ):
         if display is not None and result.choice:
