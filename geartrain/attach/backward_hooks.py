@@ -60,8 +60,8 @@ class BackwardHooks:
         self._listener = listener
         self._guard = guard
         self._parameters = parameters
-        self._last_backward = last_backward or (lambda: self.num_passes >= num_microbatches)
         self.num_passes = 0
+        self._last_backward = last_backward or (lambda: self.num_passes >= num_microbatches)
         self.is_last = False
         self._pass: _Pass | None = None
         self._is_ignoring = False

@@ -24,8 +24,8 @@ class Shield:
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        return False
+    ) -> bool | None:
+        return None
 
     def around_passes(self) -> AbstractContextManager[None]:
         """Return the context for forward and backward passes that the caller can repeat if memory runs out."""

@@ -270,7 +270,8 @@ def start_run(
         trainer = replace(trainer, worker_recipe=recipe)
     if startup.disks.is_leader(launch.rank):
         begin_output(options, startup)  # only now, so that an invalid request changes nothing
-    notes = result.notes if run.task.sample_preview is None else (run.task.sample_preview, *result.notes)
+    preview = None if run.task is None else run.task.sample_preview
+    notes = result.notes if preview is None else (preview, *result.notes)
     with (
         open_progress_display(options.progress if launch.rank == 0 else False, notes) as display,
         callbacks.attach(trainer, result, display) as observed,
