@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import dis
+import inspect
 import logging
 import math
 import os
@@ -348,8 +349,10 @@ def _remove_after_success(run: Path) -> None:
         list_finished_run(Path(end_file).parent, run)
         return
     # Python does not tell its exit handlers of `sys.exit(1)`, so the script must have run to its end.
-    *_, (script, _) = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident or 0])
-    atexit.register(_remove_if_returned, run, script)
+    # Another thread cannot read the script's frame safely (see `thread_stacks`), so its run stays.
+    if threading.current_thread() is threading.main_thread():
+        *_, (script, _) = traceback.walk_stack(inspect.currentframe())
+        atexit.register(_remove_if_returned, run, script)
 
 
 def _remove_if_returned(run: Path, script: FrameType) -> None:
