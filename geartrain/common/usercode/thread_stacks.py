@@ -13,6 +13,7 @@ import re
 import tempfile
 from typing import IO
 
+from geartrain.common.os_features import IS_LINUX
 from geartrain.common.usercode.stack_frames import SourceLocation
 
 _THREAD = re.compile(r"(?:Current thread|Thread) (0x[0-9a-f]+)")
@@ -40,7 +41,8 @@ def thread_stacks() -> dict[int, list[SourceLocation]]:
 
 
 def _scratch_file() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):  # this also works on a full disk, which may be why a run hangs
+    # This also works on a full disk, which may be why a run hangs. A Python built for an old glibc lacks the call.
+    if IS_LINUX and hasattr(os, "memfd_create"):
         return open(os.memfd_create("thread stacks"), "w+b")
     return tempfile.TemporaryFile()
 
