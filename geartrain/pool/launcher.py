@@ -18,7 +18,6 @@ from nats.aio.msg import Msg
 from geartrain.checkpoint.finished_runs import remove_listed_runs
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.job_record import JobRecord
-from geartrain.common.options import Option
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
@@ -156,7 +155,7 @@ class Launcher:
             size = format_size(sum(content.size for content in files.values()))
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
             held_back = f", but not {secrets}" if secrets else ""
-            self._say(f"{line}{held_back}; list them with {Option('dry_run', True)}")
+            self._say(f"{line}{held_back}; `geartrain run --dry-run` lists them")
         else:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
