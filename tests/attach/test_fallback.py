@@ -307,7 +307,7 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
     [
         (with_trainer, {}),
         (with_lightning, {}),
-        pytest.param(with_lightning, {"is_manual": True}, marks=pytest.mark.slow),
+        (with_lightning, {"is_manual": True}),
     ],
 )
 def test_a_library_repeats_the_step(train, options, job_server, workdir, tmp_path):
@@ -325,7 +325,7 @@ def test_a_library_repeats_the_step(train, options, job_server, workdir, tmp_pat
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("train", [with_trainer, pytest.param(with_lightning, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("train", [with_trainer, with_lightning])
 def test_a_library_that_runs_out_of_memory_gets_our_buffers(train, job_server, workdir, tmp_path):
     pytest.importorskip("transformers" if train is with_trainer else "lightning")
 
@@ -348,7 +348,7 @@ def test_a_library_that_runs_out_of_memory_gets_our_buffers(train, job_server, w
     [
         (with_trainer, {"auto_find_batch_size": True}, "auto_find_batch_size"),
         (with_lightning, {"num_loaders": 2}, "has several"),
-        pytest.param(with_lightning, {"reload_dataloaders_every_n_epochs": 1}, "reloads", marks=pytest.mark.slow),
+        (with_lightning, {"reload_dataloaders_every_n_epochs": 1}, "reloads"),
     ],
 )
 def test_what_a_library_cannot_share_runs_as_always(train, options, reason, job_server, workdir, tmp_path):
