@@ -38,6 +38,7 @@ from geartrain.elastic.protocol import (
     random_id,
 )
 from geartrain.elastic.workers import NodeWorkers, WorkerHeartbeats
+from geartrain.network.channel import owned_address
 from geartrain.network.group import ElasticGroup
 from geartrain.network.transport import JobTransport, Role
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
@@ -171,7 +172,7 @@ class Session:
         self.recorder = recorder
         self.workers = workers
         self.options = options
-        self.id = node_id
+        self.id = owned_address(node_id, options.name)
         self.position = Position()
         self.leave_request = LeaveRequest()
         self.shards = (0,) * ctx.num_workers

@@ -10,6 +10,7 @@ import hashlib
 import itertools
 import logging
 import math
+import re
 import threading
 import time
 from collections import Counter, OrderedDict
@@ -32,6 +33,7 @@ from geartrain.network.chunks import (
     parse_frame,
     spread_interval,
 )
+from geartrain.network.invite import OWNER
 
 logger = logging.getLogger(__name__)
 
@@ -41,8 +43,11 @@ MAX_EARLY_BYTES = 2**27
 TICK_SECONDS = 0.1
 
 MAIN_PREFIX = "main"
-"""Begins the addresses and wire IDs of a main node's workers, so that receivers can check the right to use them."""
+"""Begins the addresses of a main node's workers. Only invites that may launch can use them."""
 
+_MAIN_FLAG = 1
+_OWNED_FLAG = 2
+_OWNER_IN_ADDRESS = re.compile(r"of([0-9a-f]{16})")
 _WAITING_SECONDS = 1.0
 _LINGER_SECONDS = 60.0  # for which a closed channel keeps sending to a peer that accepts nothing
 _IDLE_PEER_SECONDS = 600.0
@@ -54,10 +59,36 @@ _ABANDONED_AFTER_CHANNELS = 16
 _MessageKey = tuple[bytes, int, int]  # sender, tag and number
 
 
+def owned_address(name: str, machine: str) -> str:
+    """Return an address that only the invite of `machine` can use, also with a suffix. Any invite can use `name`."""
+    return f"{name}of{_machine_tag(machine).hex()}"
+
+
 def wire_id(name: str) -> bytes:
-    """Return the 16 bytes that stand for a worker's address or a channel's name in frames."""
-    prefix = MAIN_PREFIX.encode() if name.startswith(MAIN_PREFIX) else b""
+    """Return the 16 bytes that stand for a worker's address or a channel's name in frames.
+
+    Two flags and the tag of an `owned_address` stay readable, so that a receiver can check the right to use it.
+    """
+    owner = _OWNER_IN_ADDRESS.search(name)
+    prefix = bytes([_MAIN_FLAG * name.startswith(MAIN_PREFIX) + _OWNED_FLAG * (owner is not None)])
+    if owner is not None:
+        prefix += bytes.fromhex(owner[1])
     return prefix + hashlib.blake2b(name.encode(), digest_size=16 - len(prefix)).digest()
+
+
+def is_main_worker(worker: bytes) -> bool:
+    """Return whether a `wire_id` stands for an address that begins with `MAIN_PREFIX`."""
+    return bool(worker and worker[0] & _MAIN_FLAG)
+
+
+def may_speak_as(user: str, worker: bytes) -> bool:
+    """Return whether an invite may use the address with this `wire_id`. The server's machine has all invites."""
+    is_owned = bool(worker and worker[0] & _OWNED_FLAG)
+    return not is_owned or user == OWNER or worker[1:].startswith(_machine_tag(user))
+
+
+def _machine_tag(machine: str) -> bytes:
+    return hashlib.blake2b(machine.encode(), digest_size=8).digest()
 
 
 class _IncomingMessage:
@@ -328,9 +359,11 @@ class Transfers:
         self._publish(peer, CONTROL_LANE, header.pack(reason.encode(errors="replace")[:_MAX_REASON_BYTES]))
 
     def _handle_abort(self, header: ChunkHeader, payload: memoryview) -> None:
+        channel = self._channels.get(header.channel)
+        if channel is not None and header.sender not in channel._members:
+            return
         reason = bytes(payload[:_MAX_REASON_BYTES]).decode(errors="replace")
         self._mark_closed(header.channel, reason)
-        channel = self._channels.get(header.channel)
         if channel is not None:
             channel.abort(reason)
             channel._close_time = None

@@ -17,7 +17,7 @@ from functools import partial
 from nats.aio.msg import Msg
 
 from geartrain.common.errors import RunError
-from geartrain.network.channel import Channel
+from geartrain.network.channel import Channel, may_speak_as, wire_id
 from geartrain.network.chunks import CONTROL_LANE
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.network.heartbeat import HEARTBEAT_SECONDS, HeartbeatProcess
@@ -44,7 +44,7 @@ class Client(JobTransport):
     A forked child, such as a data loader's worker, must not use the client. Closing it there does nothing.
 
     Args:
-        address: This worker's address, which no other client of the server has ever had.
+        address: This worker's address, which no other client of the server has ever had; see `owned_address`.
         timeout: For how many seconds heartbeats continue while native code blocks all of Python's threads.
     """
 
@@ -147,7 +147,9 @@ class Client(JobTransport):
 
     def _handle_heartbeat(self, sender: Sender, message: Msg) -> None:
         heard = self._heard[sender]
-        address = message.subject.rpartition(".")[2]
+        _, user, _, address = message.subject.split(".")
+        if sender != "machine" and not may_speak_as(user, wire_id(address)):
+            return
         previous, _ = heard.get(address, (b"", 0.0))
         payload = message.data or previous  # see `HeartbeatProcess`
         if not payload or len(payload) > MAX_HEARTBEAT_BYTES:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from nats.aio.msg import Msg
 
-from geartrain.network.channel import MAIN_PREFIX, TICK_SECONDS, Transfers, wire_id
+from geartrain.network.channel import TICK_SECONDS, Transfers, is_main_worker, may_speak_as, wire_id
 from geartrain.network.chunks import FRAME_OVERHEAD_BYTES, MAX_BYTES_IN_FLIGHT, MAX_CHUNK_BYTES, NUM_LANES, frame_sender
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.network.invite import Invite
@@ -58,7 +58,9 @@ class Lanes:
                 self.thread.spawn(self._connect_to_sibling(peer))
 
     def _handle(self, message: Msg) -> None:
-        if message.subject.split(".")[2] == _subject_kind(frame_sender(message.data)):
+        _, user, kind, *_ = message.subject.split(".")
+        sender = frame_sender(message.data)
+        if kind == _subject_kind(sender) and may_speak_as(user, sender):
             self.transfers.handle(message.data)
 
     def _publish(self, peer: bytes, lane: int, frame: bytes) -> None:
@@ -136,4 +138,4 @@ class Lanes:
 
 def _subject_kind(sender: bytes) -> str:
     """Frames of a main node, such as the state for a joining node, count only where others cannot publish."""
-    return "main" if sender.startswith(MAIN_PREFIX.encode()) else "chunks"
+    return "main" if is_main_worker(sender) else "chunks"

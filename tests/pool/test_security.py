@@ -22,7 +22,7 @@ from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.invite_redaction import redact_invites
 from geartrain.elastic.state_transfer import PackedState, receive_state
-from geartrain.network.channel import wire_id
+from geartrain.network.channel import owned_address, wire_id
 from geartrain.network.chunks import ChunkHeader, FrameKind
 from geartrain.network.connection import InviteRejectedError, InviteRevokedError, connect, subject
 from geartrain.network.invite import split_address
@@ -163,6 +163,30 @@ def test_default_invite_cannot_pose_as_the_main_node(job_server):
         assert bytes(state.result(60)) == b"real"
         impostor.close()
         assert wait_until(lambda: heard(node)) == {"main1": b"real"}
+
+
+@pytest.mark.extended
+def test_invite_cannot_pose_as_another_node(job_server):
+    address = owned_address("a", "laptop")
+    laptop, guest = job_server.add_invite("laptop"), job_server.add_invite("guest")
+    with ExitStack() as stack:
+        (main,) = join(stack, job_server.invite, ["main1"])
+        (impostor,) = join(stack, guest, [address], role="node")
+        (honest,) = join(stack, guest, ["guest1"], role="node")
+        update = main.channel("round", ["main1", address]).receive(1, 0, 100)
+        impostor.set_heartbeat(lambda: b"forged")
+        forged = impostor.channel("round", ["main1", address]).send(0, 0, b"forged")
+        honest.channel("round", ["main1", "guest1"]).abort("not a member")
+        with pytest.raises(TimeoutError):
+            forged.result(1.5)
+        assert heard(main, "node") == {}
+        impostor.close()
+
+        (node,) = join(stack, laptop, [address], role="node")
+        node.set_heartbeat(lambda: b"real")
+        node.channel("round", ["main1", address]).send(0, 0, b"real")
+        assert bytes(update.result(60)) == b"real"
+        assert wait_until(lambda: heard(main, "node")) == {address: b"real"}
 
 
 @pytest.mark.extended
