@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
 
 from geartrain.common.recipe import Recipe
+from geartrain.common.sharing import AuditReport, Sharing
 
 # The record is sent in every round, so its lists are bounded.
 _MAX_EVENTS = 16
@@ -121,6 +122,7 @@ class Report(Message):
         is_result_finite: Whether the result of the exchange was finite.
         replica: Its weights before the round is applied. None if there is nothing to compare.
         value: Its argument of `ElasticNode.all_gather`.
+        audit: Its argument of `ElasticNode.end_audit`.
     """
 
     samples: NonNegativeInt = 0
@@ -144,6 +146,7 @@ class Report(Message):
     is_result_finite: bool = True
     replica: ReplicaSummary | None = None
     value: JsonValue = None
+    audit: AuditReport | None = None
 
     @property
     def is_finite(self) -> bool:
@@ -169,6 +172,8 @@ class Member(Message):
         next_start, next_stop: The same from `JobRecord.next_shares_step` on.
         strikes: The number of consecutive rounds in which its contribution was rejected.
         is_muted: Whether it must give its contribution to this round a weight of zero.
+        finding: What its tests before it joined allow, if it has run any.
+        is_verified: False while it must pass an audit before it gets a share.
     """
 
     id: Identifier
@@ -190,6 +195,8 @@ class Member(Message):
     next_stop: NonNegativeInt = 0
     strikes: NonNegativeInt = 0
     is_muted: bool = False
+    finding: Sharing | None = None
+    is_verified: bool = True
 
     @property
     def share(self) -> range:
@@ -256,6 +263,8 @@ class JobRecord(Message):
         next_shares_step: The step from which their next shares apply, if a change is planned.
         exchange_change: The latest change of the strategy, which may lie ahead.
         imbalanced_since: The step since which other shares would have been clearly faster, if they would.
+        sharing: What all tests so far allow. The shares follow it.
+        audit_step: The next step in which the members are audited, if one is planned.
         pause_step: The step before which the members wait, such as for joining nodes, if they must.
         end_step: The steps after which the main node has begun to end the job, if it has.
         members: The nodes that take part in the round. The main node is the first.
@@ -288,6 +297,8 @@ class JobRecord(Message):
     next_shares_step: NonNegativeInt | None = None
     exchange_change: ExchangeChange | None = None
     imbalanced_since: NonNegativeInt | None = None
+    sharing: Sharing = Sharing()
+    audit_step: NonNegativeInt | None = None
     pause_step: NonNegativeInt | None = None
     end_step: NonNegativeInt | None = None
     members: Annotated[tuple[Member, ...], Field(min_length=1)]
