@@ -100,8 +100,8 @@ def attach(
         last_backward: Called once per backward pass; returns whether it is the last of its step. Use it when the number
             of accumulation steps varies, e.g. at the end of an epoch. All workers must return the same value. By
             default every `num_microbatches`-th pass is the last.
-        skip_unused: If True, a parameter that no worker used keeps `grad=None`, so the optimizer skips it. Adds an
-            all-reduce of one byte per parameter tensor. If False, its gradient is zero.
+        skip_unused: Under `auto` and plain `ddp`, a parameter that no worker used keeps `grad=None`, so the optimizer
+            skips it. If True, that also holds for other codecs and strategies, at the cost of a small all-reduce.
         checkpoint_dir: The folder or URL for the job's own checkpoints, in which each start has its own `run-N`. By
             default it is `.geartrain/SCRIPT`, which is deleted once the job has finished and the script has succeeded.
         checkpoint_every: The steps between them, or a time like "30 min"; 0: none. By default, the main node of an

@@ -26,20 +26,21 @@ def assert_equal(left, right):
 
 
 def reference(train, workers):
-    """Train in one process by summing the workers' gradients by hand. Unused parameters get zero gradients."""
+    """Train in one process by summing the workers' gradients by hand."""
     torch.manual_seed(0)
     model = Net()
     optimizer = train.optimizer(model)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     trained = [p for p in model.parameters() if p.requires_grad]
     for step in range(train.steps):
-        total = [torch.zeros_like(p) for p in trained]
+        total = [None] * len(trained)
         for rank in range(workers):
             inputs, targets = data(rank, step, 3 + rank if train.weighted else 4)
             loss = nn.functional.mse_loss(model(inputs, train.uses_optional_layer(rank, step)), targets)
-            for sum_, gradient in zip(total, torch.autograd.grad(loss, trained, allow_unused=True), strict=True):
+            weight = batch_fraction(rank, workers) if train.weighted else 1 / workers
+            for index, gradient in enumerate(torch.autograd.grad(loss, trained, allow_unused=True)):
                 if gradient is not None:
-                    sum_ += gradient * (batch_fraction(rank, workers) if train.weighted else 1 / workers)
+                    total[index] = gradient * weight + (0 if total[index] is None else total[index])
         for parameter, gradient in zip(trained, total, strict=True):
             parameter.grad = gradient
         optimizer.step()

@@ -141,6 +141,11 @@ class Codec(ABC):
         return None
 
     @property
+    def keeps_negative_zero(self) -> bool:
+        """Whether a sum is -0.0, which marks an unused parameter, only where all workers' values are."""
+        return self.is_lossless
+
+    @property
     def tensor_multiple(self) -> int:
         """The multiple to which each tensor is padded, so that tensors share no block. An all-to-all does so too."""
         return 1

@@ -53,6 +53,10 @@ class Cast(Codec):
 
     dtype: torch.dtype
 
+    @property
+    def keeps_negative_zero(self) -> bool:
+        return self.dtype == torch.bfloat16  # float16 rounds small negative values to it
+
     def encode(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Payload:
         # The all-reduce works in place, so copy even if `x` already has this dtype.
         return Payload((x.to(self.dtype, copy=True),))

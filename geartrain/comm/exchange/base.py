@@ -199,7 +199,7 @@ class Reduction:
             values = values[list(contributors)]
         if self.aggregator is None:
             total = values.sum(dim=0)
-            if self.codec.is_lossless:  # `sum` starts from 0.0, and so loses the -0.0 that marks an unused parameter.
+            if self.codec.keeps_negative_zero:  # `sum` starts from 0.0, and so loses it
                 total.masked_fill_(values.signbit().all(dim=0) & (total == 0), -0.0)
             return total
         assert self.member_weights is not None, "an exchange gathers the weights for an aggregator"

@@ -77,6 +77,12 @@ class ExchangeParts:
         return self.codec.is_lossless and self.exchange.is_lossless and self.aggregator is None
 
     @property
+    def marks_unused(self) -> bool:
+        """Whether the result shows which parameters no worker has used; see `is_gradient_unused`."""
+        is_plain_sum = self.aggregator is None and not self.error_feedback and not self.exchange.uses_server
+        return self.codec.keeps_negative_zero and is_plain_sum
+
+    @property
     def all_reduce_algorithm(self) -> str | None:
         """The algorithm if the values are all-reduced in place, without a codec. Otherwise None."""
         if type(self.codec) is Dense and type(self.exchange) is AllReduce:

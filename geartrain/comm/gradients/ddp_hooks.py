@@ -19,6 +19,7 @@ from geartrain.comm.exchange.reducer import Reducer, bucket_specs
 from geartrain.comm.gradients.bucket_reducer import ExchangeState, create_reducer, plan_offloading
 from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.gradients.shared_state import load_model_and_optimizer, model_and_optimizer_state
+from geartrain.comm.gradients.unused import drop_unused_gradients
 from geartrain.common.compute_accounting import repeatable_hook
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import (
@@ -95,6 +96,7 @@ class DDPHooks(GradientSyncHooks):
         self._started: list[Tensor] = []
         self._velocities_before_step: list[Tensor] = []
         self._applied_weight = 1.0
+        self._has_contributed = True  # to the latest round
         self._loss: Tensor | None = None
         self._members: Members | None = None
         if self._members_can_change:
@@ -106,7 +108,7 @@ class DDPHooks(GradientSyncHooks):
         """Use new buckets from the next backward pass on. Each parameter keeps its residuals."""
         if self._sparse_rows is not None:
             layouts = self._sparse_rows.take_tables(layouts)
-            self._skip_unused = self._loop.skip_unused and bool(layouts)
+        self._skip_unused = self._loop.skip_unused and bool(layouts) and not self._parts.marks_unused
         layouts, self._bucket_numel = plan_offloading(layouts, self._bucket_size, may_offload=self._may_offload)
         super().replace_buckets(layouts)
         history = {}
@@ -216,6 +218,7 @@ class DDPHooks(GradientSyncHooks):
 
     def _start_reduction(self, index: int, members: Members) -> None:
         weight = self._weight_among(members)
+        self._has_contributed = weight * members.node_share != 0
         self._reducer.start(index, self._started[index], weight, members, applied_weight=self._applied_weight)
 
     @torch.no_grad()
@@ -241,6 +244,9 @@ class DDPHooks(GradientSyncHooks):
                 self._momentum.undo(index, flat)
         if self._is_user_loop and self.consumes_gradients:  # a task removes overflows before the exchange
             self._reducer.clear_after_overflow(self.exchange.gradient_history(), self._started)
+        if self._is_user_loop and self._parts.marks_unused:  # a task does this itself
+            candidates = self._buckets.locally_unused if self._has_contributed else self._parameters
+            drop_unused_gradients(candidates, self._parameters)
         self._release_buckets()
         if self._moved_momentum is not None:
             self._moved_momentum.check_unchanged()

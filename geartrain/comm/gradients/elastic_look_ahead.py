@@ -189,6 +189,8 @@ class ElasticLookAheadHooks(LookAheadHooks):
         if members.rejoined:
             round_.weight = 0.0
             self._rejected_step = round_.step
+        if round_.weight * members.node_share == 0:
+            round_.step.unused = list(range(len(self.parameters)))
         if members.norms is not None and round_.loss_error is not None and round_.weight != 0:
             members.norms.add_contribution(round_.loss_error)
         round_.has_succeeded = None

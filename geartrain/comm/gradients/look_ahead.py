@@ -19,7 +19,7 @@ Source: weight prediction in Chen and others, 2022 (SAPipe, NeurIPS) and in Nabl
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -35,11 +35,12 @@ from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import bucket_specs
 from geartrain.comm.gradients.bucket_reducer import ExchangeState, create_reducer, plan_offloading
 from geartrain.comm.gradients.model_buffer import ModelBuffer
+from geartrain.comm.gradients.unused import drop_unused_gradients
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks
 from geartrain.core.context import Context
-from geartrain.core.gradients.backward import match_parameter_strides, step_optimizer
+from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters, step_optimizer
 from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, clear_unused_gradients, trainable_parameters
 from geartrain.core.gradients.finite import is_finite
 from geartrain.core.hooks import StepHooks, TaskLoop, TrainingLoop, WorkerGroups
@@ -75,7 +76,7 @@ class StepSettings:
 
     Attributes:
         loss_scale: The factor in this worker's gradients. Their mean has none.
-        unused: The indices of the parameters that had no gradient on this worker.
+        unused: The indices of the parameters that had no gradient on this worker, or all if it had no weight.
         options: Those of each optimizer. Empty until it has stepped.
         clips: In a user's loop. A task clips by itself.
         is_skipped: Whether all workers leave out its update, as after a float16 overflow. On a fixed cluster, a user's
@@ -118,7 +119,7 @@ class LookAheadHooks(StepHooks):
         is_updating: Whether these hooks are clipping gradients or stepping an optimizer right now.
 
     Raises:
-        StrategyError: If the loop has `skip_unused`.
+        StrategyError: If the loop has `skip_unused`, and the codec does not show unused parameters.
     """
 
     consumes_gradients = True
@@ -128,8 +129,10 @@ class LookAheadHooks(StepHooks):
     def __init__(
         self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
     ) -> None:
-        if loop.skip_unused:
-            raise StrategyError("a delay gives parameters that no rank used a gradient of zero; leave out skip_unused")
+        if loop.skip_unused and not parts.marks_unused:
+            raise StrategyError(
+                "with a delay, this codec gives parameters that no rank used a gradient of zero; leave out skip_unused"
+            )
         self._parts = parts
         self._loop = loop
         self.parameters = trainable_parameters(loop.model)
@@ -293,13 +296,30 @@ class LookAheadHooks(StepHooks):
             scale_tensors_in_place(gradients, 1 / loss_scale)
         if not gradients[0].is_meta and not is_finite(gradients):  # a gradient scaler would skip the update
             return False
+        self._drop_unused(step, self.parameters)
         for clip in step.clips:
-            parameters = [self.parameters[index] for index in clip.indices]
+            parameters = [self.parameters[index] for index in clip.indices if self.parameters[index].grad is not None]
+            if not parameters:
+                continue
             if clip.norm_type is None:
                 nn.utils.clip_grad_value_(parameters, clip.limit)
             else:
                 nn.utils.clip_grad_norm_(parameters, clip.limit, float(clip.norm_type))
         return True
+
+    def drop_unused(self, optimizer: Optimizer) -> None:
+        """Call right before a user's optimizer steps with the mean that is due.
+
+        Until then, the loop must find a gradient for each parameter that it has used in this step.
+        """
+        if self.due is not None and self.due.unused:
+            self._drop_unused(self.due, optimizer_parameters(optimizer))
+
+    def _drop_unused(self, step: StepSettings, among: Iterable[torch.Tensor]) -> None:
+        if self._parts.marks_unused:
+            allowed = set(among)
+            candidates = [self.parameters[index] for index in step.unused if self.parameters[index] in allowed]
+            drop_unused_gradients(candidates, self.parameters)
 
     def _apply_mean(self, buffer: ModelBuffer, step: StepSettings) -> None:
         """Take a real step in addition to those of the loop."""
@@ -336,7 +356,8 @@ class LookAheadHooks(StepHooks):
     def _exchange_gradients(self, weight: float) -> None:
         """Send this step's gradients, and replace them by the mean that is due."""
         previous = self._in_flight
-        self.current = self._new_step([index for index, each in enumerate(self.parameters) if each.grad is None])
+        unused = [index for index, each in enumerate(self.parameters) if each.grad is None or weight == 0]
+        self.current = self._new_step(unused)
         self._spare.copy_from_gradients()
         self.wait_for_transfers()
         # Start before anything else, so that the link is idle for as short a time as possible.

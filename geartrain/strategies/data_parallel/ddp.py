@@ -103,10 +103,11 @@ class DDP(ExchangeOptions, WholeModelStrategy):
 
     Use it first: its traffic does not grow with W. If latency dominates (many small buckets, distant machines), use
     larger buckets. If bandwidth does, try `codec=int8` or `codec=int4,delay=1`. Batch-norm statistics stay local
-    unless the task sets `sync_batch_norm`. Parameters that no worker used are not updated; in your own loop they get a
-    zero gradient unless you pass `skip_unused=True`. There, gradient accumulation is set with
-    `attach(num_microbatches=...)`. Of an embedding with `sparse=True`, only the touched rows are sent, in an all-gather
-    after backward. That allows no codec but "fp16" and "bf16", and no error feedback, aggregator, delay or server.
+    unless the task sets `sync_batch_norm`. Parameters that no worker used are not updated, but a codec other than
+    "bf16", an aggregator or a server gives them a zero gradient. In your own loop, `skip_unused=True` prevents that,
+    and gradient accumulation is set with `attach(num_microbatches=...)`. Of an embedding with `sparse=True`, only the
+    touched rows are sent, in an all-gather after backward. That allows no codec but "fp16" and "bf16", and no error
+    feedback, aggregator, delay or server.
 
     Example:
         >>> str(DDP(bucket_size=None, exchange="ring"))
