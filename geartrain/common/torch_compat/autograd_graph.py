@@ -111,6 +111,37 @@ def mean_denominator(node: Any) -> float | None:
     return math.prod(output_shape(child, index))
 
 
+def loss_denominator(loss: Tensor) -> float | None:
+    """Return what the first term of a scalar loss divides its sum by, such as its tokens, if its graph shows that."""
+    for node in scalar_nodes(loss):
+        for count in (mean_denominator(node), divisor_of_sum(node)):
+            if count is not None:
+                return count
+    return None
+
+
+def scalar_nodes(loss: Tensor) -> list[Any]:
+    """Return the arithmetic that ends the loss, down to the reductions of its terms."""
+    nodes: list[Any] = [] if loss.grad_fn is None else [loss.grad_fn]
+    visited = set(nodes)
+    for node in nodes:  # grows as nodes are found
+        for child, index in node.next_functions:
+            if child is not None and child not in visited and math.prod(output_shape(child, index)) == 1:
+                visited.add(child)
+                nodes.append(child)
+    return nodes
+
+
+def divisor_of_sum(node: Any) -> float | None:
+    """Return the divisor, if an autograd node divides a sum by a constant."""
+    if not node.name().startswith("DivBackward"):
+        return None
+    dividend = node.next_functions[0][0]
+    if dividend is None or not (is_summed_criterion(dividend) or summed_shape(dividend)):
+        return None
+    return constant_operand(node)
+
+
 def constant_factor(node: Any) -> Tensor | None:
     """Return the operand that needs no gradient, if an autograd node is that of `mm` or `bmm` and has one."""
     if not node.name().startswith(("MmBackward", "BmmBackward")):

@@ -41,7 +41,7 @@ class Projection:
 
 
 @torch.no_grad()
-def project(tensors: Iterable[Tensor]) -> Projection:
+def project(tensors: Iterable[Tensor], count: int = NUM_PROJECTIONS) -> Projection:
     """Project dense tensors of any dtype, on their devices and without copying a whole one.
 
     The elements are laid out as rows of a matrix. Its rows are summed with random factors, and the resulting vector is
@@ -79,7 +79,7 @@ def project(tensors: Iterable[Tensor]) -> Projection:
             on_host = torch.cat([column_sums, torch.stack(norms[device])]).cpu()  # one wait for the device
             total += on_host[:_COLUMNS].numpy()
             norm = math.hypot(norm, *on_host[_COLUMNS:].tolist())
-        values = (_column_factors() * total).sum(1)
+        values = (_column_factors(count) * total).sum(1)
     return Projection(tuple(values.tolist()), norm, epsilon)
 
 
@@ -93,5 +93,5 @@ def _row_factors(device: torch.device) -> Tensor:
 
 
 @cache
-def _column_factors() -> np.ndarray:
-    return np.random.RandomState(1).standard_normal((NUM_PROJECTIONS, _COLUMNS))
+def _column_factors(count: int) -> np.ndarray:
+    return np.random.RandomState(1).standard_normal((count, _COLUMNS))

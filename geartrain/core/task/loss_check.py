@@ -18,10 +18,12 @@ from geartrain.common.compute_accounting import inspecting
 from geartrain.common.torch_compat.autograd_graph import (
     constant_factor,
     constant_operand,
+    divisor_of_sum,
     is_python_function,
     is_summed_criterion,
     mean_denominator,
     output_shape,
+    scalar_nodes,
     summed_shape,
     viewed_tensor,
 )
@@ -87,9 +89,9 @@ class LossCheck:
 
     def _has_fixed_divisor(self, loss: Tensor, num_samples: int) -> bool:
         """Whether a sum has been divided by the same number in batches of different sizes."""
-        nodes = _scalar_nodes(loss)
+        nodes = scalar_nodes(loss)
         for position, node in enumerate(nodes):
-            divisor = _divisor_of_sum(node)
+            divisor = divisor_of_sum(node)
             if divisor is None or not self._sums_samples(_children(node)[0], num_samples):
                 continue
             seen = self._divisors[position, len(nodes)]
@@ -122,9 +124,9 @@ class LossCheck:
 
     def has_varying_count(self, loss: Tensor, num_samples: int) -> bool:
         """Return whether the loss is a mean over items, such as tokens, of which some samples have more than others."""
-        nodes = _scalar_nodes(loss)
+        nodes = scalar_nodes(loss)
         for position, node in enumerate(nodes):
-            count = mean_denominator(node) or _divisor_of_sum(node)
+            count = mean_denominator(node) or divisor_of_sum(node)
             if count is None or not math.isfinite(count):
                 continue
             counts = self._counts[position, len(nodes), num_samples]
@@ -204,27 +206,6 @@ def _operand_shapes(node: Any) -> Iterator[tuple[Any, tuple[int, ...]]]:
     for child, index in node.next_functions:
         if child is not None:
             yield child, output_shape(child, index)
-
-
-def _scalar_nodes(loss: Tensor) -> list[Any]:
-    """Return the arithmetic that ends the loss, down to the reductions of its terms."""
-    nodes: list[Any] = [] if loss.grad_fn is None else [loss.grad_fn]
-    visited = set(nodes)
-    for node in nodes:  # grows as nodes are found
-        for child, shape in _operand_shapes(node):
-            if math.prod(shape) == 1 and child not in visited:
-                visited.add(child)
-                nodes.append(child)
-    return nodes
-
-
-def _divisor_of_sum(node: Any) -> float | None:
-    if not node.name().startswith("DivBackward"):
-        return None
-    dividend = _children(node)[0]
-    if dividend is None or not (is_summed_criterion(dividend) or summed_shape(dividend)):
-        return None
-    return constant_operand(node)
 
 
 def _nodes_from_leaves(root: Any) -> list[Any]:

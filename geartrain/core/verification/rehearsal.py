@@ -1,0 +1,158 @@
+"""The conditions under which a step is computed for a test.
+
+    PLAIN       as in training. It compiles the model, and shows the loss that training will have
+    CONSTANT    for the split test: constant noise, no autocast, and batch norm in evaluation mode
+    PORTABLE    for the audit: noise that another node can repeat
+
+A compiled model runs eagerly under the last two. It would otherwise stay uncompiled for good.
+"""
+
+from __future__ import annotations
+
+import enum
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import nn
+
+from geartrain.common.sharing import StepSummary
+from geartrain.core.task.rng import fork_rng
+from geartrain.core.verification.model_state import WrittenState
+from geartrain.core.verification.noise import ConstantNoise, NoiseMode, PortableNoise
+from geartrain.core.verification.recorder import StepRecorder
+
+_BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+_AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu")
+
+
+class Conditions(enum.Enum):
+    """See the module."""
+
+    PLAIN = enum.auto()
+    CONSTANT = enum.auto()
+    PORTABLE = enum.auto()
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepOutcome:
+    """What a `WatchedStep` has shown.
+
+    Attributes:
+        summary: None if it had no gradient.
+        denominator: What its loss divides by, if it had only one, and that shows it.
+        written: See `WrittenState.restore`.
+        has_noise: See `NoiseMode`.
+        has_batch_norm: Whether any such layer was called in training mode.
+        weight: The items that the loop has reported for it. None stands for its samples.
+    """
+
+    summary: StepSummary | None
+    denominator: float | None = None
+    written: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    has_noise: bool = False
+    has_batch_norm: bool = False
+    weight: float | None = None
+
+
+class WatchedStep:
+    """Applies `conditions` to the calling thread from now until `end`. The caller runs the passes, and no update.
+
+    Args:
+        parameters: The trained ones.
+        seed: For the global generators of PyTorch, NumPy and Python, which get their states back.
+        is_extra: Whether the step is not part of the training, so that what it writes into `model` is undone.
+        is_paused: See `NoiseMode`.
+
+    Attributes:
+        recorder: Give it each loss.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        parameters: Sequence[nn.Parameter],
+        conditions: Conditions,
+        *,
+        seed: int,
+        is_extra: bool = True,
+        is_paused: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._has_batch_norm = False
+        self._noise: NoiseMode = (ConstantNoise if conditions is Conditions.CONSTANT else PortableNoise)(is_paused)
+        self._state = WrittenState(model) if is_extra else None
+        if self._state is not None:
+            self._noise.on_write = self._state.before_write
+        with ExitStack() as stack:
+            self.recorder = StepRecorder(parameters)
+            stack.callback(self.recorder.close)
+            stack.enter_context(fork_rng(seed))
+            if conditions is Conditions.CONSTANT:
+                stack.enter_context(_without_autocast())
+                self._freeze_batch_norms(model, stack)
+            if conditions is not Conditions.PLAIN:
+                stack.enter_context(torch.compiler.set_stance("force_eager"))
+                stack.enter_context(self._noise)
+            elif self._state is not None:
+                self._state.copy_buffers()
+            self._stack = stack.pop_all()
+
+    def _freeze_batch_norms(self, model: nn.Module, stack: ExitStack) -> None:
+        """A hook, since the loop may call `train` in every step."""
+
+        def freeze(module: nn.Module, inputs: Any) -> None:
+            if module.training:
+                self._has_batch_norm = True
+                module.training = False
+                frozen.append(module)
+
+        def thaw() -> None:
+            for module in frozen:
+                module.training = True
+
+        frozen: list[nn.Module] = []
+        stack.callback(thaw)
+        for module in model.modules():
+            if isinstance(module, _BATCH_NORMS):
+                stack.enter_context(module.register_forward_pre_hook(freeze))
+
+    @property
+    def can_end(self) -> bool:
+        """False while a mode is active that the loop has entered since, or in another thread."""
+        return self._noise.is_innermost()
+
+    def end(self, *, loss_scale: float = 1.0) -> StepOutcome:
+        """Return to the conditions of the training. `loss_scale` is that of a `GradScaler`."""
+        self._stack.close()
+        denominators = self.recorder.denominators
+        return StepOutcome(
+            summary=self.recorder.summary(loss_scale=loss_scale, has_16_bits=self._noise.has_16_bits),
+            denominator=denominators[0] if len(denominators) == 1 else None,
+            written={} if self._state is None else self._state.restore(),
+            has_noise=self._noise.has_noise,
+            has_batch_norm=self._has_batch_norm,
+        )
+
+
+@contextmanager
+def _without_autocast() -> Iterator[None]:
+    """Autocast has no switch that outranks the loop's own blocks."""
+    set_enabled: Any = torch.set_autocast_enabled
+    thread = threading.current_thread()
+
+    def keep_disabled(*args: Any) -> None:
+        set_enabled(*args[:-1], args[-1] and threading.current_thread() is not thread)
+
+    enabled = [device for device in _AUTOCAST_DEVICES if torch.is_autocast_enabled(device)]
+    for device in enabled:
+        set_enabled(device, False)
+    torch.set_autocast_enabled = keep_disabled
+    try:
+        yield
+    finally:
+        torch.set_autocast_enabled = set_enabled
+        for device in enabled:
+            set_enabled(device, True)

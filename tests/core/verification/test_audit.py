@@ -1,0 +1,112 @@
+"""Two computations of one step agree under portable noise, and a planted fault shows."""
+
+import collections
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from geartrain.common.sharing import AuditReport, audit_difference
+from geartrain.core.verification.fields import (
+    differing_field,
+    repeatable_fields,
+    replace_fields,
+    summarize_fields,
+    unrepeatable_tensors,
+)
+from geartrain.core.verification.noise import PortableNoise
+from geartrain.core.verification.rehearsal import Conditions, WatchedStep
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Linear(4, 16), nn.TransformerEncoderLayer(16, 2, 32, dropout=0.4, batch_first=True), nn.Linear(16, 4)
+    )
+
+
+def summarize(model, *, seed=3, scale=1.0, forward=None):
+    x = torch.linspace(-1, 1, 8 * 5 * 4).view(8, 5, 4).sin().to(model[0].weight.dtype)
+    own_generator = torch.Generator()
+    own_generator.seed()
+    step = WatchedStep(model, list(model.parameters()), Conditions.PORTABLE, seed=seed)
+    noise = torch.randn(x.shape, generator=own_generator, dtype=x.dtype) * np.random.rand() + torch.rand_like(x)
+    loss = scale * F.mse_loss((forward or model)(x + noise), noise)
+    step.recorder.observe(loss)
+    loss.backward()
+    return step.end().summary
+
+
+def difference(other):
+    return audit_difference(summarize(make_model()), AuditReport(summary=other))
+
+
+def test_honest_nodes_agree():
+    assert difference(summarize(make_model())) == 0
+    assert difference(summarize(make_model().eval())) < 1  # so dropout was off
+    assert difference(summarize(make_model().double())) < 1
+    assert difference(summarize(make_model().bfloat16())) < 1
+    model = make_model()
+    assert difference(summarize(model, forward=lambda x: checkpoint(model, x, use_reentrant=False))) < 1
+
+
+def test_faults_show():
+    assert difference(summarize(make_model(), seed=4)) > 1
+    assert difference(summarize(make_model(), scale=1.01)) > 1
+    assert difference(summarize(make_model().bfloat16(), scale=0.5)) > 1
+    assert difference(summarize(make_model(), scale=float("nan"))) > 1
+    model = make_model()
+    model[1].activation = F.gelu
+    assert difference(summarize(model)) > 1
+
+
+def test_dropout_draws_nothing_on_any_path():
+    def after(dropout):
+        torch.manual_seed(0)
+        with PortableNoise():
+            assert torch.equal(dropout(torch.ones(9)), torch.ones(9))
+            return torch.rand(3)
+
+    on_cpu = after(lambda x: F.dropout(x, 0.5))
+    assert torch.equal(on_cpu, after(lambda x: torch.native_dropout(x, 0.5, True)[0]))  # as on a GPU
+    assert torch.equal(on_cpu, after(lambda x: x))
+
+
+def test_a_mask_of_the_script_stays_random():
+    with PortableNoise():
+        assert set(torch.empty(100).bernoulli_(0.5).tolist()) == {0, 1}
+
+
+Pair = collections.namedtuple("Pair", "clean noisy")
+
+
+@dataclasses.dataclass
+class Graph:
+    pair: Pair
+    extra: dict
+
+
+def load(label=1):
+    noisy = torch.from_numpy(np.random.default_rng().random((2, 3)))
+    extra = {"labels": [0, label], "lengths": np.array([2, 3]), "paths": [f"/{np.random.default_rng().random()}"]}
+    return [Graph(Pair(torch.ones(2, 3), noisy), extra)]
+
+
+def test_only_unrepeatable_fields_travel_and_only_repeatable_ones_are_compared():
+    main = load()
+    expected = repeatable_fields(summarize_fields(main), summarize_fields(load()))
+    tensors = unrepeatable_tensors(main, expected)
+    assert list(tensors) == ["[0]['pair'][1]"]
+    assert differing_field(expected, summarize_fields(load())) is None
+    assert differing_field(expected, summarize_fields(load(label=2))) == "[0]['extra']['labels']"
+    assert torch.equal(replace_fields(load(), tensors)[0].pair.noisy, main[0].pair.noisy)
+
+
+@pytest.mark.parametrize(("factor", "differs"), [(1 + 1e-6, False), (1.01, True)])
+def test_floats_may_differ_by_rounding(factor, differs):
+    values = torch.linspace(0, 1, 50)
+    assert (differing_field(summarize_fields(values), summarize_fields(values * factor)) is not None) == differs
