@@ -19,7 +19,7 @@ from geartrain.attach.guards import misuse
 from geartrain.elastic import state, state_transfer
 from geartrain.elastic.admission import DownloadEstimate
 from geartrain.elastic.state import Uploads
-from geartrain.network.group import to_message
+from geartrain.network.tensor_bytes import to_message
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
@@ -387,7 +387,7 @@ def test_auto_sends_the_state_once(monkeypatch):
 def test_nodes_that_start_together_and_evaluate_send_only_their_rounds(monkeypatch, server):
     strategy = "local_sgd:period=10,fragments=2,split_tensors=true,delay=1,codec=int2"
     sent = []
-    monkeypatch.setattr("geartrain.network.group.to_message", _counting(sent))
+    monkeypatch.setattr("geartrain.network.collectives.to_message", _counting(sent))
     late = LateNode(monkeypatch, server, asks=None)
     late.is_due.set()
     targets = StoppingTargets(evaluate_every=5)

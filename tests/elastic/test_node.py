@@ -19,7 +19,7 @@ from geartrain.common.torch_compat.compiler import is_any_thread_compiling
 from geartrain.core.elastic import LoopSetup, NodeCapacity, Work
 from geartrain.core.membership import RepeatStep
 from geartrain.elastic import admission, coordinator, session
-from geartrain.network.group import to_message
+from geartrain.network.tensor_bytes import to_message
 from tests.elastic.memory import MemoryServer
 from tests.elastic.model_loop import ModelLoop
 from tests.elastic.standby import Dismissal
@@ -207,7 +207,7 @@ def test_a_node_leaves_after_local_errors_inside_a_collective(server, monkeypatc
             raise errors[-1]
         return to_message(tensor)
 
-    monkeypatch.setattr("geartrain.network.group.to_message", copy_or_fail)
+    monkeypatch.setattr("geartrain.network.collectives.to_message", copy_or_fail)
     first, second = start_pair(server, None, {3: lambda node: broken_threads.append(threading.current_thread())})
     assert first.totals() == [expected_total(STEPS)]
     assert second.totals() == [expected_total(3)]

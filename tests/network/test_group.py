@@ -1,10 +1,7 @@
 """The collectives of a round, between groups in one process and without a server."""
 
-import queue
-import threading
 import weakref
-from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
@@ -14,36 +11,25 @@ import torch.distributed as dist
 from geartrain.common.torch_compat import make_local_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.core.trace.rank_log import RankLog
-from geartrain.network.channel import Transfers, wire_id
 from geartrain.network.group import ElasticGroup
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from tests.fake_cuda.processes import init_process_group, launch_with_fake_gpus
+from tests.network.local_network import LocalNetwork
 
 DTYPES = [torch.float64, torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.complex64]
 DTYPES += [torch.bool, torch.int8, torch.uint8, torch.uint16, torch.int32, torch.int64]
 
 
 class Round:
-    """One group for each entry of `nodes`, and a thread that delivers their frames."""
+    """One group for each entry of `nodes`."""
 
     def __init__(self, stack, nodes):
-        addresses = [f"worker-{rank}" for rank in range(len(nodes))]
-        self.uploaded_bytes = Counter()
-        self._node_of = dict(zip(map(wire_id, addresses), nodes, strict=True))
-        self._frames = queue.SimpleQueue()
-        self._workers = {}
-        self.groups = []
-        for address, node in zip(addresses, nodes, strict=True):
-            worker = Transfers(address, partial(self._publish, node))
-            self._workers[worker.id] = worker
-            group = ElasticGroup(worker.open("round", addresses, nodes), RankLogRecorder(RankLog(0, "worker")))
-            self.groups.append(group)
+        network = LocalNetwork(stack, nodes)
+        self.uploaded_bytes = network.uploaded_bytes
+        self.groups = [ElasticGroup(channel, RankLogRecorder(RankLog(0, "worker"))) for channel in network.channels]
+        for group in self.groups:
             stack.callback(group.close)
-        thread = threading.Thread(target=self._deliver)
-        thread.start()
-        stack.callback(thread.join)
-        stack.callback(self._frames.put, None)
 
     def run(self, collective, *arguments, **options):
         """Call `collective` on each rank, with its entry of each of the `arguments`."""
@@ -52,20 +38,6 @@ class Round:
             works.append(collective(*own, group=group, async_op=True, **options))
         for work in works:
             work.wait()
-
-    def _publish(self, node, peer, lane, frame):
-        if self._node_of[peer] != node:
-            self.uploaded_bytes[node] += len(frame)
-        self._frames.put((peer, frame))
-
-    def _deliver(self):
-        while True:
-            with suppress(queue.Empty):
-                while item := self._frames.get(timeout=0.01):
-                    self._workers[item[0]].handle(item[1])
-                return
-            for worker in self._workers.values():
-                worker.tick()
 
 
 @pytest.fixture
