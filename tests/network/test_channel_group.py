@@ -1,6 +1,7 @@
 """The process group of fixed jobs, with one thread for each rank. gloo is the reference."""
 
 import random
+import threading
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.errors import StrategyError
@@ -22,7 +24,9 @@ from geartrain.common.torch_compat.process_group_registry import (
     per_thread_group_tables,
     set_default_group,
     set_thread_group_table,
+    temporary_process_groups,
 )
+from geartrain.common.torch_compat.replaced_backends import replaced_backends
 from geartrain.network import group as group_module
 from geartrain.network.group import ChannelGroup
 from geartrain.network.mailbox import MAX_QUEUED_BYTES, Mailbox
@@ -292,3 +296,34 @@ def test_copies_are_ordered_with_the_streams_of_a_gpu():
             return [tensor.mean().item() for tensor in (before, buffer, halved.wait())], on_another_stream
 
     assert with_fake_gpu(work) == ([2, 7, 1.5], 3)
+
+
+@pytest.mark.filterwarnings("ignore:Attempted to get default timeout for nccl")
+def test_pytorchs_functions_create_these_groups_for_any_backend(make_ranks):
+    ranks = make_ranks([0, 1, 2, 3])
+    store = make_local_store()
+    own = threading.local()
+
+    def create(group):
+        return ChannelGroup(ranks.mailboxes[own.rank], group.name, group.ranks, group.timeout)
+
+    def run(rank):
+        own.rank = rank
+        set_thread_group_table(ProcessGroupTable())
+        try:
+            dist.init_process_group("nccl", init_method="tcp://127.0.0.1:1")
+            odd = dist.new_group([1, 3], backend="gloo")
+            if rank % 2:
+                dist.monitored_barrier(odd)
+            mesh = init_device_mesh("cpu", (2, 2))
+            whole = distribute_tensor(torch.arange(16.0).view(4, 4) + rank, mesh, [Shard(0), Shard(1)])
+            names = [None] * 4
+            dist.all_gather_object(names, dist.get_backend())
+            return names, (whole @ whole).full_tensor().tolist()
+        finally:
+            clear_thread_group_table()
+
+    backends = replaced_backends(create, lambda *_: (store, own.rank, 4))
+    with temporary_process_groups(), per_thread_group_tables(), backends:
+        results = ranks.run_ranks(run)
+    assert results == [(["nccl"] * 4, torch.arange(16.0).view(4, 4).matrix_power(2).tolist())] * 4
