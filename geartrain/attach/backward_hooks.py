@@ -61,12 +61,21 @@ class BackwardHooks:
         self._guard = guard
         self._parameters = parameters
         self.num_passes = 0
-        self._last_backward = last_backward or (lambda: self.num_passes >= num_microbatches)
+        self._last_backward = last_backward or (lambda: self._is_last_pass(num_microbatches))
+        self._is_announced_last: bool | None = None
+        self._factor = 1.0
         self.is_last = False
         self._pass: _Pass | None = None
         self._is_ignoring = False
         self._handles: list[Any] = []
         self._scaling_handles: list[Any] = []
+
+    def _is_last_pass(self, num_microbatches: int) -> bool:
+        return self.num_passes >= num_microbatches if self._is_announced_last is None else self._is_announced_last
+
+    def announce(self, *, is_last: bool | None) -> None:
+        """Say whether the following passes end their step. With None, they are counted."""
+        self._is_announced_last = is_last
 
     def register(self) -> None:
         """Add the hooks to the parameters."""
@@ -97,6 +106,9 @@ class BackwardHooks:
 
         This includes parameters that are frozen now, which a GAN may unfreeze before backward.
         """
+        if factor == self._factor:
+            return
+        self._factor = factor
         while self._scaling_handles:
             self._scaling_handles.pop().remove()
         if factor == 1:

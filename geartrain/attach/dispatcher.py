@@ -505,6 +505,7 @@ class HookDispatcher:
             self._sync_gradients()
         self._end_step_of_some_optimizers()
         self.backward.scale_gradients(1.0)
+        self.backward.announce(is_last=None)
         self.guard.end_iteration()
 
     def apply_last_mean(self) -> None:

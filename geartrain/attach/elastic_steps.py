@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -23,9 +24,10 @@ from geartrain.attach.elastic.signals import StopSignals
 from geartrain.attach.pool_script import end_training
 from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.common.errors import RunError, StrategyError, describe_error
-from geartrain.common.job_record import Member
+from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Work
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
+from geartrain.elastic.record_shares import may_divide_microbatches, min_divided_share, would_gain_without_counting
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +66,7 @@ class ElasticSteps:
         self._has_begun = False
         self._has_joined = False
         self._has_reported_shortfall = False
+        self._has_suggested_ends_step = False
         self._save_after_leaving: Callable[[], None] | None = None
         self._load_final_model: Callable[[], None] | None = None
 
@@ -141,9 +144,38 @@ class ElasticSteps:
             return progress.whole_batch()
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, progress.plan.batch)
-        keeps_pairs = all(member.stop % (2 * progress.plan.unit) == 0 for member in members)
-        whole = progress.whole_batch(self.total_local_samples)
-        return replace(whole, start=assignment.start, stop=assignment.stop, keeps_pairs=keeps_pairs)
+        self._suggest_ends_step(self._node.record)
+        return self._share(self._node.record, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
+
+    def _share(self, record: JobRecord, positions: range, *, is_whole: bool) -> BatchShare:
+        whole = self._progress.whole_batch(self.total_local_samples)
+        # Without a share, the loop still needs a batch, and a whole one may hold up the job on a slow node.
+        if is_whole and (positions or not may_divide_microbatches(record)):
+            return replace(whole, start=positions.start, stop=positions.stop, is_whole=True)
+        min_divided_step = 0
+        if record.sharing.min_part > 1 and not self.total_local_samples:
+            fractions = [min_divided_share(record, each) / len(each.share) for each in record.members if each.share]
+            min_divided_step = math.ceil(whole.batch * min(1, max(fractions, default=0)))
+        return replace(
+            whole,
+            start=positions.start,
+            stop=positions.stop,
+            keeps_pairs=all(member.stop % (2 * self._progress.plan.unit) == 0 for member in record.members),
+            min_divided_step=min_divided_step,
+        )
+
+    def _suggest_ends_step(self, record: JobRecord) -> None:
+        progress = self._progress
+        has_counted = progress.counts_microbatches and progress.num_ended_steps > 0 and progress.plan.loader_batch
+        is_first_worker = self._node.is_main and self._ctx.rank == 0
+        if self._has_suggested_ends_step or not (has_counted and is_first_worker) or len(record.members) == 1:
+            return
+        if would_gain_without_counting(record):
+            self._has_suggested_ends_step = True
+            logger.warning(
+                "Other machines could take whole batches if the loop did not count them itself. "
+                "Step the optimizer under `if job.ends_step:`"
+            )
 
     def _report_shortfall(self, members: Sequence[Member], batch: int) -> None:
         capacity = sum(batch if member.max_share is None else member.max_share for member in members)
@@ -159,8 +191,9 @@ class ElasticSteps:
     def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
         if steps_ahead == 0 or self._node.record is None:
             return step.share
-        planned = self._node.record.share(self._node.id, step.number + steps_ahead)
-        return replace(step.share, start=planned.start, stop=planned.stop)
+        number = step.number + steps_ahead
+        record = self._node.record.at_step(number)
+        return self._share(record, record.share(self._node.id, number), is_whole=record.are_shares_whole)
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         self._loop.count_work(work, replaced)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -30,6 +31,7 @@ class FixedSteps:
         self._dispatcher = progress.dispatcher
         self._workers = progress.workers
         self._uneven_share: BatchShare | None = None
+        self._takes_whole = False
         self._timings: list[tuple[int, Stopwatch]] = []  # the samples and the time of each measured step
 
     # --- before the first step ---
@@ -42,7 +44,7 @@ class FixedSteps:
     def _divide_unevenly(self) -> None:
         from geartrain.attach.uneven_shares import uneven_share  # most jobs divide their batches evenly
 
-        self._uneven_share = uneven_share(self._progress, self._timings)
+        self._uneven_share = uneven_share(self._progress, self._timings, is_whole=self._takes_whole)
 
     def set_length(self, num_steps: int) -> None:
         self._progress.set_length(num_steps)
@@ -63,9 +65,19 @@ class FixedSteps:
             position.settle_order(self._workers.broadcast(position.generator_states()), step)
 
     def next_share(self) -> BatchShare | None:
+        if self._progress.num_ended_steps == 1 and self._has_batch_for_each_worker:
+            self._takes_whole = all(self._workers.all_gather(self._progress.asks_for_step_ends))
         if self._splits_by_speed and self._progress.num_ended_steps == _MEASURED_STEPS:
             self._divide_unevenly()
-        return self._uneven_share or self._progress.whole_batch()
+        share = self._uneven_share or self._progress.whole_batch()
+        return replace(share, is_whole=True) if self._takes_whole else share
+
+    @property
+    def _has_batch_for_each_worker(self) -> bool:
+        """Whether whole batches keep all workers equally busy. The first step shows whether the loop can take them."""
+        plan = self._progress.plan
+        is_even = self._uneven_share is None and self._workers.replica_size == 1 and not self._workers.is_alone
+        return is_even and plan.loader_batch is not None and plan.unit % self._workers.ctx.num_workers == 0
 
     @property
     def _splits_by_speed(self) -> bool:

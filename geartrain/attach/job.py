@@ -131,6 +131,7 @@ class AttachedJob:
             self.driver,
             unit=count,
             max_share=limit,
+            max_microbatch=None if limit is None else limit // count,
             local=local,
             loss_reduction=loss_reduction,
             coupled_loss=_checked_coupled_loss(coupled_loss),
@@ -140,6 +141,18 @@ class AttachedJob:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True
         return self._loader
+
+    @property
+    def ends_step(self) -> bool:
+        """Whether the current batch of `shard`'s loader is this worker's last of the step, so that the update follows.
+
+        A loop that accumulates should step its optimizer when this is true, instead of counting. Workers can then take
+        whole batches, each its own number of them, which is right for any loss. Still divide the loss by
+        `num_microbatches`. A loop that reads this must not count as well.
+        """
+        if self._loader is None:
+            raise StrategyError("job.ends_step needs the training data; call loader = job.shard(loader) first")
+        return self._loader.ends_step()
 
     def epochs(self, *bounds: int) -> Iterator[int]:
         """Like `range(stop)` or `range(start, stop)`, but follow the job's epoch, and stop when the job ends.

@@ -24,12 +24,14 @@ class StepWork:
 
     Attributes:
         microbatches: Empty if the worker loads its own batches.
+        is_whole: Whether they are whole batches of the loader, on all workers.
         num_job_samples: The size of the whole step, on all workers.
         checksum: That of the global batch, if all workers read the same one.
         on_end: Moves a sharded loader past this step.
     """
 
     microbatches: Sequence[Microbatch] = ()
+    is_whole: bool = False
     num_job_samples: int = 0
     checksum: int | None = None
     ends_epoch: bool = False
@@ -67,6 +69,7 @@ class Progress:
 
     Attributes:
         extra_state: The objects that follow the job's steps, besides the schedulers.
+        asks_for_step_ends: Whether the loop has read `AttachedJob.ends_step`.
         length: The number of all steps, if it is known.
         num_ended_steps: Those of this process.
         has_ended: Whether the job has no more steps for this node.
@@ -82,6 +85,7 @@ class Progress:
         self.position = LoaderPosition()
         self.schedules = LoopSchedules(dispatcher.optimizers)
         self.extra_state: list[Any] = []
+        self.asks_for_step_ends = False
         self.length: int | None = None
         self.open_step: OpenStep | None = None
         self.num_ended_steps = 0
@@ -108,6 +112,11 @@ class Progress:
         self.length = num_steps
         self.dispatcher.set_remaining_steps(num_steps - self.step)
 
+    @property
+    def counts_microbatches(self) -> bool:
+        """Whether the loop runs a fixed number of backward passes in a step, as far as it has shown."""
+        return self.plan.unit > 1 and not self.asks_for_step_ends
+
     def whole_batch(self, total_local_samples: int = 0) -> BatchShare:
         """Return the share with which the workers of this launch divide the whole global batch evenly."""
         batch = self.plan.batch or 1
@@ -119,6 +128,8 @@ class Progress:
             num_workers=self.workers.ctx.num_workers,
             min_samples=self._min_samples,
             needs_equal_parts=self.workers.replica_size > 1,
+            is_whole=bool(self.plan.coupled_loss),
+            has_all_passes=self.counts_microbatches,
             total_local_samples=total_local_samples,
         )
 

@@ -16,16 +16,16 @@ from geartrain.attach.data.work_split import (
     BatchShare,
     LossReduction,
     Microbatch,
+    SplitBatches,
     WorkPlan,
     gradient_factors,
     split_each_batch,
+    split_step,
 )
 from geartrain.attach.progress import StepWork
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
-
-SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
 
 _MAX_EMPTY_PASSES = 10_000
 
@@ -37,7 +37,8 @@ class LoadedStep:
     Attributes:
         index: The position of the step in its epoch, from 0.
         batches: The collated micro-batches.
-        factors: For each, the factor of its gradients in a loop that averages the micro-batches' losses.
+        factors: For each, the factor of its gradients. A library averages the losses of this worker's micro-batches,
+            and a user's loop divides them as it does alone.
         microbatches: For each, its samples and its fraction of the job's loss.
         num_job_samples: The size of the whole step, on all workers.
         accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
@@ -57,9 +58,9 @@ class ShardedLoader:
     """Iterates over the rest of the job's current epoch. Attributes such as `dataset` are those of the user's loader.
 
     Args:
-        split: One of the functions of `work_split`.
-        unit, max_share, loss_reduction, coupled_loss, is_under_library: See `WorkPlan`. A summed loss needs the default
-            `split`.
+        split: The function of `work_split` that divides batches, unless they stay whole.
+        unit, max_share, max_microbatch, loss_reduction, coupled_loss, is_under_library: See `WorkPlan`. A summed loss
+            needs the default `split`.
         local: Whether each node has its own dataset.
     """
 
@@ -73,6 +74,7 @@ class ShardedLoader:
         split: SplitBatches = split_each_batch,
         unit: int = 1,
         max_share: int | None = None,
+        max_microbatch: int | None = None,
         local: bool = False,
         loss_reduction: LossReduction | None = None,
         coupled_loss: bool | None = None,
@@ -80,7 +82,9 @@ class ShardedLoader:
     ) -> None:
         self._source = source
         self._driver = driver
-        self._split = split
+        self._divide = split
+        self._split = partial(split_step, divide=split)
+        self._ends_step: bool | None = None  # of the batch that the loop has
         self._is_local = local
         self._is_loss_summed = loss_reduction == "sum"
         self._progress = driver.progress
@@ -99,6 +103,7 @@ class ShardedLoader:
             loader_batch=source.batch_size,
             unit=unit,
             max_share=max_share,
+            max_microbatch=max_microbatch,
             local_samples=len(source.dataset) if local else None,
             steps_per_epoch=steps_per_epoch,
             dataset=source.dataset,
@@ -136,21 +141,35 @@ class ShardedLoader:
 
     def _microbatches(self) -> Iterator[tuple[Any, bool]]:
         """Yield each micro-batch, and whether it is the last of the epoch."""
+        backward = self._driver.dispatcher.backward
         for step in self.steps():
             for index, batch in enumerate(step.batches):
-                self._driver.dispatcher.backward.scale_gradients(step.factors[index])
-                yield batch, step.ends_epoch and index == len(step.batches) - 1
+                self._ends_step = index == len(step.batches) - 1
+                backward.scale_gradients(step.factors[index])
+                if self._progress.asks_for_step_ends:
+                    backward.announce(is_last=self._ends_step)
+                yield batch, step.ends_epoch and self._ends_step
+
+    def ends_step(self) -> bool:
+        """Implement `AttachedJob.ends_step`."""
+        if self._ends_step is None:
+            raise StrategyError("job.ends_step describes a batch of job.shard's loader; read it inside the loop")
+        self._progress.asks_for_step_ends = True
+        return self._ends_step
 
     def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
         """Like Accelerate's loader, move the batches to the device and end the accumulation with the epoch."""
         from accelerate.utils import send_to_device
 
+        from geartrain.attach.data.accelerate_steps import follow_step_ends
+
         device = prepared.device if hasattr(prepared, "device") else prepared.state.device
         prepared.begin()
         try:
-            for batch, ends_epoch in self._microbatches():
-                prepared.end_of_dataloader = ends_epoch
-                yield batch if device is None else send_to_device(batch, device)
+            with follow_step_ends(prepared.gradient_state, self._source.batches_per_step, self.ends_step):
+                for batch, ends_epoch in self._microbatches():
+                    prepared.end_of_dataloader = ends_epoch
+                    yield batch if device is None else send_to_device(batch, device)
         finally:
             prepared.end()
 
@@ -277,13 +296,14 @@ class ShardedLoader:
     ) -> tuple[StepWork, LoadedStep]:
         work = StepWork(
             microbatches=microbatches,
+            is_whole=share.keeps_whole(samples.batches),
             num_job_samples=share.batch if self._is_local else sum(len(batch) for batch in samples.batches),
             checksum=None if self._is_local else self._source.checksum(samples),
             ends_epoch=samples.next_order is not None,
             on_end=partial(self._advance, samples),
         )
-        factors = gradient_factors(microbatches)
-        if self._is_loss_summed:
+        factors = gradient_factors(microbatches, None if self._progress.plan.is_under_library else len(samples.batches))
+        if self._is_loss_summed and not work.is_whole:
             factors = self._factors_for_sums(factors, samples, microbatches)
         step = LoadedStep(
             epoch=self._position.epoch,
@@ -366,10 +386,10 @@ class ShardedLoader:
     def _take_local_step(self, samples: Iterator[Any], share: BatchShare) -> _TakenStep:
         size = max(share.stop - share.start, 1)
         count = 1
-        if self._split is split_each_batch:
+        if share.is_whole and self._progress.plan.is_under_library:
+            count = math.ceil(size / self._source.batch_size)
+        elif self._divide is split_each_batch:
             count = self._source.batches_per_step
-        elif self._progress.plan.unit > 1:
-            count = math.ceil(size / self._progress.plan.unit)
         batches: list[Sequence[Any]] = [list(itertools.islice(samples, math.ceil(size / count))) for _ in range(count)]
         # The exact fraction, since a share is rounded to whole samples.
         fraction = len(self._source.dataset) / share.total_local_samples

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from torch import Tensor
 
 from geartrain.attach.data.position import reseed
-from geartrain.attach.data.work_split import BatchShare, WorkPlan, split_each_batch
+from geartrain.attach.data.work_split import BatchShare, WorkPlan, split_step
 from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, Progress, StepWork
@@ -344,7 +344,7 @@ class StepDriver(LoopObserver):
     def _take_rows(self, share: BatchShare) -> StepWork:
         num_microbatches = self.dispatcher.strategy_loop.num_microbatches
         batch_size = share.batch // num_microbatches
-        microbatches = split_each_batch([range(batch_size)] * num_microbatches, share)
+        microbatches = split_step([range(batch_size)] * num_microbatches, share)
         self.rows = list(microbatches[0].samples)
         if self.progress.plan.loss_reduction == "sum":
             self.dispatcher.backward.scale_gradients(batch_size / len(self.rows))
@@ -360,7 +360,7 @@ class StepDriver(LoopObserver):
 
     def on_loss(self, loss: Tensor) -> None:
         step = self.progress.open_step
-        if step is not None and (microbatches := step.work.microbatches):
+        if step is not None and not step.work.is_whole and (microbatches := step.work.microbatches):
             microbatch = microbatches[self.dispatcher.backward.num_passes % len(microbatches)]
             self._loss_guard.observe(loss, len(microbatch.samples), self.progress.plan)
 
@@ -375,6 +375,8 @@ class StepDriver(LoopObserver):
         if self.progress.plan.loss_reduction == "sum":
             raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
         self._loss_guard.note_denominator()
+        if step.work.is_whole and not self.progress.plan.is_under_library:
+            return  # each loss is the one that the script would have alone
         self.dispatcher.assign_weight(self.provider.weight_of_items(count if step.work.num_samples else 0))
 
     def observe(self, loss: Tensor) -> None:

@@ -13,21 +13,22 @@ from geartrain.core.splits import share_ranges
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 
-def uneven_share(progress: Progress, timings: Sequence[tuple[int, SupportsFloat]]) -> BatchShare:
+def uneven_share(progress: Progress, timings: Sequence[tuple[int, SupportsFloat]], *, is_whole: bool) -> BatchShare:
     """Return this worker's share for the rest of the job. Call on all workers.
 
     Args:
         timings: This worker's samples and seconds in each measured step, if there are any.
+        is_whole: Whether the workers take whole batches.
     """
     if progress.plan.local_samples is not None:
         return _divide_among_nodes(progress, progress.plan.local_samples)
     meter = SpeedMeter()
     for samples, seconds in timings:
         meter.add(samples, seconds)
-    return _divide_among_workers(progress, meter.speed)
+    return _divide_among_workers(progress, meter.speed, (is_whole and progress.plan.loader_batch) or progress.plan.unit)
 
 
-def _divide_among_workers(progress: Progress, own_speed: float | None) -> BatchShare:
+def _divide_among_workers(progress: Progress, own_speed: float | None, unit: int) -> BatchShare:
     workers = progress.workers
     plan = progress.plan
     whole = progress.whole_batch()
@@ -44,8 +45,8 @@ def _divide_among_workers(progress: Progress, own_speed: float | None) -> BatchS
         return whole
     capacities = [Capacity(speed=speed or None, maximum=limit) for speed, limit in zip(speeds, limits, strict=True)]
     # The shares are final, so noise must not make them uneven, nor leave a worker without samples.
-    even = divide(whole.batch, [Capacity(maximum=limit) for limit in limits], unit=plan.unit)
-    shares = divide(whole.batch, capacities, unit=plan.unit, previous=even, allow_standby=False)
+    even = divide(whole.batch, [Capacity(maximum=limit) for limit in limits], unit=unit)
+    shares = divide(whole.batch, capacities, unit=unit, previous=even, allow_standby=False)
     own = share_ranges(shares)[workers.ctx.rank]
     return replace(whole, start=own.start, stop=own.stop, worker=0, num_workers=1)
 

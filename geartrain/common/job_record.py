@@ -44,9 +44,11 @@ class JobSpec(Message):
             `strategy` and `repeats_steps`.
         recipe: A description or checksum of each thing that must be equal on all nodes, by its name.
         batch: The global batch size, or None if each node loads its own batches.
-        microbatch: If the loss couples its samples, the size of which shares are multiples. It is not compared.
-        share_unit: Otherwise shares are multiples of this, if the batch allows it. It is not compared either.
-        loader_batch: The batch size of a script's loader, of which a step may accumulate several.
+        loader_batch: The size of the micro-batches of one worker that trains alone. None if a step is a single one.
+        microbatch: That size, if the user has declared that they must stay whole.
+        share_unit: Shares that are not whole micro-batches are multiples of this, and of twice this where possible.
+        counts_microbatches: Whether the loop runs all of a step's passes on every node, and so gains nothing from whole
+            micro-batches. It is not compared, and nor are the three before it.
         steps: The length of the job, or None if only the loop knows it. Other nodes follow it.
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
@@ -59,7 +61,8 @@ class JobSpec(Message):
     recipe: Recipe = {}
     batch: PositiveInt | None = None
     microbatch: PositiveInt | None = None
-    share_unit: PositiveInt = 2
+    share_unit: PositiveInt = 1
+    counts_microbatches: bool = False
     loader_batch: PositiveInt | None = None
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None
@@ -111,6 +114,7 @@ class Report(Message):
         sums: Further values of its loop, which are added up over its workers.
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
         is_delayed: Whether it begins its next step without waiting for the commit.
+        counts_microbatches: See `JobSpec`. A loop shows only in its first step that it does not. None keeps the value.
         has_skipped: Whether the script has skipped the batch on any of its workers.
         has_omitted_update: Whether the script has left out a committed update since the weights were last compared.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
@@ -135,6 +139,7 @@ class Report(Message):
     sums: dict[str, float] = {}
     local_position: NonNegativeInt | None = None
     is_delayed: bool = False
+    counts_microbatches: bool | None = None
     has_skipped: bool = False
     has_omitted_update: bool = False
     has_overflow: bool = False
@@ -164,6 +169,7 @@ class Member(Message):
         speed: Samples per second of compute, or None until it is measured.
         free_memory: The bytes of host memory that each of its workers could still allocate when it began.
         max_share: The most samples of a global batch that it can take, if there is a limit.
+        max_microbatch: The most samples that one of its workers can compute at once, if there is a limit.
         min_share, local_samples, needs_share: See `Capacity`.
         data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
         needs_final_model: False if `geartrain join` has started it, and will discard its results.
@@ -183,6 +189,7 @@ class Member(Message):
     speed: float | None = None
     free_memory: NonNegativeInt | None = None
     max_share: NonNegativeInt | None = None
+    max_microbatch: PositiveInt | None = None
     min_share: PositiveInt = 1
     local_samples: PositiveInt | None = None
     needs_share: bool = False
@@ -260,7 +267,9 @@ class JobRecord(Message):
         step: The steps that are complete once that commit is applied, and so the position in the data. The members'
             shares apply from this step on.
         is_delayed: Whether members may have begun that step before they learn of the commit, as with look-ahead.
+        are_shares_whole: Whether those consist of whole micro-batches, which no worker may then divide.
         next_shares_step: The step from which their next shares apply, if a change is planned.
+        are_next_shares_whole: The same for those.
         exchange_change: The latest change of the strategy, which may lie ahead.
         imbalanced_since: The step since which other shares would have been clearly faster, if they would.
         sharing: What all tests so far allow. The shares follow it.
@@ -294,7 +303,9 @@ class JobRecord(Message):
     num_commits: NonNegativeInt = 0
     step: NonNegativeInt = 0
     is_delayed: bool = False
+    are_shares_whole: bool = False
     next_shares_step: NonNegativeInt | None = None
+    are_next_shares_whole: bool = False
     exchange_change: ExchangeChange | None = None
     imbalanced_since: NonNegativeInt | None = None
     sharing: Sharing = Sharing()
@@ -359,7 +370,7 @@ class JobRecord(Message):
         members = []
         for member in self.members:
             members.append(member.replace(start=member.next_start, stop=member.next_stop, next_start=0, next_stop=0))
-        return self.replace(members=tuple(members), next_shares_step=None)
+        return self.replace(members=tuple(members), are_shares_whole=self.are_next_shares_whole, next_shares_step=None)
 
     def share(self, node_id: str, step: int) -> range:
         """Return a node's positions in the global batch of `step`, as far as they are known."""

@@ -39,6 +39,7 @@ class NodeCapacity:
 
     min_share: int = 1
     max_share: int | None = None
+    max_microbatch: int | None = None
     needs_share: bool = False
     prefetch_steps: int = 0
     local_samples: int | None = None
@@ -78,6 +79,7 @@ class Assignment:
         step: The index of the step in the job, from 0.
         start, stop: The node's range of the global batch. Both are 0 if the job has no global batch size.
         fraction: The node's part of the global batch, or without one, of the job's workers. It may be 0.
+        is_whole: Whether that range consists of whole micro-batches, which no worker may divide.
         local_position: In the first step of a node that was restarted, where it continues its own data.
     """
 
@@ -85,6 +87,7 @@ class Assignment:
     start: int
     stop: int
     fraction: float
+    is_whole: bool = False
     local_position: int | None = None
 
 

@@ -25,6 +25,9 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
         # A node may acknowledge a delayed round early. What it then seems to drop is made up in the next round.
         record = record.replace(dropped_samples=record.dropped_samples + main.job_samples - samples)
 
+    if main.counts_microbatches is not None:
+        record = record.replace(spec=record.spec.replace(counts_microbatches=main.counts_microbatches))
+
     positions = dict(record.local_positions)
     for member in record.members:
         position = reports[member.id].local_position

@@ -32,6 +32,7 @@ from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.elastic.averaging import average_differing
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.protocol import RoundProtocol, random_id
+from geartrain.elastic.record_shares import may_divide_microbatches
 from geartrain.elastic.rounds import NodeRounds
 from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeOptions, Position, Session, StepPhase
 from geartrain.elastic.state import Download, SharedTensors, Uploads
@@ -279,7 +280,12 @@ class Node(ElasticNode):
         ):
             local_position = record.local_positions.get(member.data_id)
         return Assignment(
-            step=self.step, start=member.start, stop=member.stop, fraction=fraction, local_position=local_position
+            step=self.step,
+            start=member.start,
+            stop=member.stop,
+            fraction=fraction,
+            is_whole=record.are_shares_whole,
+            local_position=local_position,
         )
 
     def _plan_speed_report(self) -> None:
@@ -370,7 +376,7 @@ class Node(ElasticNode):
         assert self._transfers is not None, "the loop has begun"
         self._transfers.close()
         if self._workers.rank == 0:
-            _log_standby(reason, self._setup.spec.microbatch)
+            _log_standby(reason, self.record)
 
         def poll(protocol: RoundProtocol) -> NodeDecision:
             is_over = self._session.participant.poll_standby()
@@ -468,15 +474,15 @@ class Node(ElasticNode):
         self._final_tensors = {}
 
 
-def _log_standby(reason: StandbyReason, unit: int | None) -> None:
+def _log_standby(reason: StandbyReason, record: JobRecord | None) -> None:
     if reason == "late":
         logger.warning("This node was left out of the job because it was late, and will join again soon")
         return
     if reason == "costly":  # the main node's event has the numbers
         return
     cause = "the others are faster without it"
-    if reason == "slow" and unit is not None:
-        cause = f"nodes get whole micro-batches of {unit} samples, and it is too slow for one or none is left"
+    if reason == "slow" and record is not None and not may_divide_microbatches(record):
+        cause = "nodes get only whole micro-batches, and it is too slow for one or none is left"
     logger.warning("This node is on standby, because %s. It will get the final model", cause)
 
 

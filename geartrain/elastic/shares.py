@@ -77,7 +77,7 @@ def divide(
         sizes = [capacity.local_samples or 0 for capacity in capacities]
         return _divide_among_all(batch, capacities, sizes, unit)
 
-    speeds = _estimated_speeds(capacities)
+    speeds = estimated_speeds(capacities)
     if allow_standby:
         shares = _divide_with_standby(batch, capacities, speeds, unit)
     else:
@@ -95,11 +95,12 @@ def predicted_speedup(previous: Sequence[int], shares: Sequence[int], capacities
         return 1.0
     if all(capacity.local_samples for capacity in capacities):  # their speeds do not matter
         return math.inf
-    speeds = _estimated_speeds(capacities)
+    speeds = estimated_speeds(capacities)
     return _step_seconds(previous, speeds) / _step_seconds(shares, speeds)
 
 
-def _estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
+def estimated_speeds(capacities: Sequence[Capacity]) -> list[float]:
+    """Return the members' speeds. One that has not been measured counts as an average one."""
     measured = [capacity.speed for capacity in capacities if capacity.speed]
     default = fmean(measured) if measured else 1.0
     return [capacity.speed or default for capacity in capacities]
@@ -181,7 +182,7 @@ def _can_keep(shares: Sequence[int], capacities: Sequence[Capacity]) -> bool:
     if len(shares) != len(capacities):
         return False
     for share, capacity in zip(shares, capacities, strict=True):
-        if share == 0 and capacity.speed is None:  # a new member needs samples to be measured
+        if share == 0 and capacity.speed is None and capacity.maximum != 0:  # it needs samples to be measured
             return False
         if share < capacity.minimum and (share > 0 or capacity.needs_share):
             return False

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource
-from geartrain.attach.data.work_split import split_between_batches, split_each_batch, split_with_limit
+from geartrain.attach.data.work_split import SplitBatches, split_each_batch, split_with_limit
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
-from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader, SplitBatches
+from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader
 from geartrain.common.errors import StrategyError
 
 logger = logging.getLogger(__name__)
@@ -64,17 +64,14 @@ class JobSteps:
             self.batch_size = spec.batch or self.batch_size
             job_size = spec.loader_batch or own_size
 
-        self._unit = 1
+        self._max_microbatch = own_size
         self._max_share = None
         self._split: SplitBatches = partial(split_with_limit, limit=own_size)
-        if coupled_loss:
-            if own_size < job_size:
-                raise StrategyError(
-                    f"the loss compares the samples of a batch of {job_size}, but this node's batch size is {own_size}."
-                    f"\n  set it to {job_size}"
-                )
-            self._split = split_between_batches
-            self._unit = job_size
+        if coupled_loss and own_size < job_size:
+            raise StrategyError(
+                f"the loss compares the samples of a batch of {job_size}, but this node's batch size is {own_size}."
+                f"\n  set it to {job_size}"
+            )
         if accumulation is None:
             self._max_share = job_size if coupled_loss else own_size
             if not coupled_loss:
@@ -96,8 +93,8 @@ class JobSteps:
             self.source,
             job.driver,
             split=self._split,
-            unit=self._unit,
             max_share=self._max_share,
+            max_microbatch=self._max_microbatch,
             local=self._local_data,
             coupled_loss=self._coupled_loss,
             is_under_library=True,

@@ -26,6 +26,7 @@ from tests.trainer.example_loops import (
     SCRIPTS,
     TARGETS,
     Unattached,
+    contrastive_loop,
     epoch_loop,
     flat_weights,
     gan,
@@ -47,6 +48,17 @@ def assert_all_equal(nodes, expected):
 def test_nodes_end_with_the_model_of_a_single_process(name, job_server, tmp_path):
     nodes = run_nodes(lambda node: SCRIPTS[name](attach_ddp, node.on_batch), job_server, tmp_path)
     assert_all_equal(nodes, SCRIPTS[name](Unattached))
+
+
+def test_nodes_take_whole_batches_in_a_loop_that_asks_for_the_end_of_its_step(job_server, tmp_path):
+    def script(node):
+        with mock.patch("geartrain.elastic.record_shares.may_divide_microbatches", return_value=False):
+            return contrastive_loop(attach_ddp, node.on_batch)
+
+    main, other = nodes = run_nodes(script, job_server, tmp_path, join_step=2)
+    assert_all_equal(nodes, contrastive_loop(Unattached))
+    assert {len(rows) for rows in main.batches + other.batches} == {4}
+    assert len(main.batches) < 6 * 15
 
 
 def test_shares_change_without_restarting_the_loaders_processes(job_server, tmp_path):

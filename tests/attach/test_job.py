@@ -21,6 +21,7 @@ from tests.trainer.example_loops import (
     INPUTS,
     SCRIPTS,
     Unattached,
+    contrastive_loop,
     epoch_loop,
     flat_weights,
     gan,
@@ -36,6 +37,18 @@ def test_ddp_equals_the_unmodified_script(name, workers):
     expected = SCRIPTS[name](Unattached)
     for result in run(lambda ctx: SCRIPTS[name](partial(gt.attach, strategy="ddp")), workers):
         torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_loop_that_asks_for_the_end_of_its_step_gets_whole_batches(workers):
+    def main(ctx):
+        sizes = []
+        result = contrastive_loop(partial(gt.attach, strategy="ddp"), lambda job, rows: sizes.append(len(rows)))
+        return result, sizes
+
+    for result, sizes in run(main, workers):
+        torch.testing.assert_close(result, contrastive_loop(Unattached))
+        assert set(sizes[4:]) == {4} and len(sizes) < 6 * 17 / workers
 
 
 @pytest.mark.parametrize("strategy", ["diloco:period=4", "diloco:period=4,delay=2", "ddp:codec=bf16"])
@@ -104,6 +117,19 @@ def test_each_sample_has_the_weight_that_it_has_in_one_process(sizes, nodes, spl
                 weights.update(dict.fromkeys(microbatch.samples, microbatch.weight / len(microbatch.samples)))
         assert len(counts) == 1
     assert all(math.isclose(weights[row], 1 / len(batch) / len(batches)) for batch in batches for row in batch)
+
+
+@given(st.lists(st.integers(1, 9), min_size=1, max_size=4), st.integers(0, 4), st.booleans())
+def test_a_whole_share_has_only_whole_batches_even_as_fillers(sizes, count, has_all_passes):
+    batches = share_ranges(sizes)
+    counted = []
+    for start, stop in [(0, 9 * count), (9 * count, 36)]:
+        share = work_split.BatchShare(start=start, stop=stop, batch=36, is_whole=True, has_all_passes=has_all_passes)
+        microbatches = work_split.split_step(batches, share)
+        assert all(microbatch.samples in batches for microbatch in microbatches)
+        assert len(microbatches) == len(batches) or not has_all_passes
+        counted += [microbatch.samples for microbatch in microbatches if microbatch.weight]
+    assert counted == batches
 
 
 def start(strategy="ddp"):

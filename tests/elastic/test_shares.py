@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from geartrain.common.job_record import JobRecord, JobSpec, Member
+from geartrain.common.sharing import Division, Sharing
 from geartrain.core.splits import share_ranges
-from geartrain.elastic.record_shares import assign_shares
+from geartrain.elastic.record_shares import assign_shares, balance_shares, would_gain_without_counting
 from geartrain.elastic.shares import Capacity, SpeedMeter, divide
 
 SPEEDS = st.floats(0.01, 100)
@@ -63,6 +64,65 @@ def test_a_job_has_even_shares_unless_that_would_cost_a_node_or_a_sample(batch, 
     assert shares[0]
     if batch % 2 == 0 and batch >= 2 * len(speeds) and max_share is None:
         assert all(len(share) % 2 == 0 for share in shares)
+
+
+def job(speeds, size, count, sharing=None, *, counts=False, **last_member):
+    members = [Member(id=str(index), name="", speed=speed, needs_share=not index) for index, speed in enumerate(speeds)]
+    members[-1] = members[-1].replace(**last_member)
+    spec = JobSpec(
+        strategy="ddp",
+        batch=size * count,
+        loader_batch=size,
+        share_unit=count if counts else 1,
+        counts_microbatches=counts,
+    )
+    record = JobRecord(main_id="0", spec=spec, round_id="r", state_id="s", members=tuple(members))
+    return assign_shares(record.replace(sharing=sharing or Sharing()))
+
+
+def division(record):
+    return [len(member.share) for member in record.members], record.are_shares_whole
+
+
+WHOLE = Sharing(division=Division.WHOLE)
+
+
+@pytest.mark.parametrize(
+    ("record", "expected"),
+    [
+        (job([1, 1], 1, 8), ([4, 4], True)),
+        (job([3, 1], 8, 4), ([24, 8], True)),
+        (job([1, 1], 8, 3), ([12, 12], False)),
+        (job([1, 1], 8, 1), ([4, 4], False)),
+        (job([1, 1], 8, 4, counts=True), ([16, 16], False)),
+        (job([1, 1], 8, 4, max_microbatch=4), ([16, 16], False)),
+        (job([1, 1], 8, 3, WHOLE), ([16, 8], True)),
+        (job([1, 1, 1], 8, 2, WHOLE), ([8, 8, 0], True)),
+        (job([1, 9], 8, 1, WHOLE), ([8, 0], True)),
+        (job([1, 1], 8, 4, WHOLE, counts=True), ([32, 0], True)),
+        (job([1, 1], 8, 4, WHOLE, max_microbatch=4), ([32, 0], True)),
+        (job([1, 1], 8, 4, Sharing(division=Division.NOTHING)), ([32, 0], True)),
+        (job([1, 1], 8, 1, is_verified=False), ([8, 0], False)),
+        (job([3, 1], 128, 1, Sharing(min_part=32)), ([96, 32], False)),
+        (job([9, 1], 128, 1, Sharing(min_part=32)), ([128, 0], False)),
+        (job([1, 1], 48, 1, Sharing(min_part=32)), ([48, 0], True)),
+    ],
+)
+def test_nodes_get_whole_microbatches_where_possible_and_parts_where_allowed(record, expected):
+    assert division(record) == expected
+    assert division(balance_shares(record)) == expected
+
+
+def test_the_kind_of_the_shares_changes_in_the_same_step_as_the_shares():
+    record = assign_shares(job([1, 1], 8, 3).replace(is_delayed=True, sharing=WHOLE))
+    assert division(record) == ([12, 12], False)
+    assert division(record.at_step(1)) == ([16, 8], True)
+
+
+def test_only_a_loop_that_would_gain_is_told_not_to_count():
+    assert would_gain_without_counting(job([1, 1], 1, 8, counts=True))
+    assert would_gain_without_counting(job([1, 1], 8, 4, WHOLE, counts=True))
+    assert not would_gain_without_counting(job([1, 1], 8, 4, counts=True))
 
 
 def test_meter_ignores_the_warm_up_and_one_pause():

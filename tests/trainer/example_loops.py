@@ -5,7 +5,7 @@ They call `on_batch(job, rows)` before each forward pass, and return all values 
 
 import torch
 from torch import nn
-from torch.nn.functional import mse_loss, softplus
+from torch.nn.functional import cross_entropy, mse_loss, softplus
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 ROWS = 61  # so that the last batch has a single sample
@@ -83,6 +83,28 @@ def epoch_loop(attach, on_batch=ignore_batch, *, dataset=DATASET, accumulate=1, 
         per_epoch.step()
     job.finish()
     return {"model": flat_weights(model), "average": flat_weights(average), "lr": per_epoch.get_last_lr()}
+
+
+def contrastive_loop(attach, on_batch=ignore_batch):
+    """It accumulates four batches, and only three in the last step of an epoch."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    job = attach(model, optimizer, num_microbatches=4)
+    batches = DataLoader(DATASET, 4, shuffle=True, drop_last=True)
+    loader = job.shard(batches, coupled_loss=False)
+    for epoch in job.epochs(6):
+        for index, (rows,) in enumerate(loader):
+            on_batch(job, rows)
+            scores = model(INPUTS[rows]) @ TARGETS[rows].T
+            # Only its first step shows that a loop can take whole batches.
+            loss = cross_entropy(scores, torch.arange(len(rows))) if epoch else scores.diag().mean()
+            (loss / 4).backward()
+            if getattr(job, "ends_step", index % 4 == 3 or index == len(batches) - 1):
+                nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+                optimizer.step()
+                optimizer.zero_grad()
+    job.finish()
+    return {"model": flat_weights(model)}
 
 
 def gan(attach, on_batch=ignore_batch):

@@ -60,7 +60,7 @@ class BatchSource:
         self.batches_per_step = batches_per_step
         self.exhausts_sampler = True
         if type(loader).__module__.startswith("accelerate."):
-            require_attributes(loader, ["base_dataloader", "begin", "end"])
+            require_attributes(loader, ["base_dataloader", "begin", "end", "gradient_state"])
             require_names("accelerate.data_loader", ["BatchSamplerShard", "IterableDatasetShard"])
             require_names("accelerate.utils", ["send_to_device"])
         self.prepared = loader if hasattr(loader, "base_dataloader") else None

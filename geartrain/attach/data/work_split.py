@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -19,8 +19,8 @@ class WorkPlan:
     Attributes:
         batch: The samples of one step of the job, or None if each worker loads its own batches.
         loader_batch: The batch size of the loader, of which a step may accumulate several.
-        unit: Shares are multiples of this.
-        max_share: The most samples that one worker can take in a step.
+        unit: The passes of a step, if each takes a part of one batch. Such shares are multiples of it.
+        max_share, max_microbatch: The most samples that one worker can take in a step, and in one pass.
         local_samples: The size of this node's own dataset, if each node has one.
         dataset: The training data, if it is known. Unless it is local, it must be equal on all nodes.
         prefetch_steps: How many steps the loader's processes load ahead.
@@ -34,6 +34,7 @@ class WorkPlan:
     loader_batch: int | None = None
     unit: int = 1
     max_share: int | None = None
+    max_microbatch: int | None = None
     local_samples: int | None = None
     steps_per_epoch: int | None = None
     dataset: Any = None
@@ -67,6 +68,9 @@ class BatchShare:
         min_samples: A smaller micro-batch is repeated, which leaves its mean loss unchanged.
         needs_equal_parts: FSDP gives its ranks equal weights, so samples are repeated until all have as many.
         keeps_pairs: Whether all nodes have even shares. Workers then get even parts of any even batch.
+        is_whole: Whether workers take whole micro-batches.
+        min_divided_step: They also do in a step with fewer samples than this, whose parts would be too small.
+        has_all_passes: Whether the loop counts its passes, so that it needs one for each of a step's batches.
         total_local_samples: The sum of the sizes of the nodes' own datasets.
     """
 
@@ -78,7 +82,14 @@ class BatchShare:
     min_samples: int = 1
     needs_equal_parts: bool = False
     keeps_pairs: bool = False
+    is_whole: bool = False
+    min_divided_step: int = 0
+    has_all_passes: bool = False
     total_local_samples: int = 0
+
+    def keeps_whole(self, batches: Sequence[Sequence[Any]]) -> bool:
+        """Return whether no worker divides any of a step's `batches`."""
+        return self.is_whole or sum(len(batch) for batch in batches) < self.min_divided_step
 
     def scaled_to(self, size: int) -> range:
         """Return the same fraction of `range(size)`. The results of adjacent shares are adjacent."""
@@ -110,12 +121,16 @@ class BatchShare:
         return Microbatch(samples=own * repeats, weight=weight, num_counted=len(indices))
 
 
-def gradient_factors(microbatches: Sequence[Microbatch]) -> list[float]:
-    """Return the factor of each one's gradients in a loop that averages the micro-batches' losses."""
+SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
+
+
+def gradient_factors(microbatches: Sequence[Microbatch], count: int | None = None) -> list[float]:
+    """Return the factor of each one's gradients in a loop that divides their losses by `count`, or by their number."""
+    count = count or len(microbatches)
     weights = [microbatch.weight for microbatch in microbatches]
     if len(set(weights)) == 1:
-        return [1.0] * len(weights)
-    return [weight * len(weights) / sum(weights) for weight in weights]
+        return [count / len(weights)] * len(weights)
+    return [weight * count / sum(weights) for weight in weights]
 
 
 def split_each_batch(batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
@@ -161,10 +176,19 @@ def split_with_limit(batches: Sequence[Sequence[Any]], share: BatchShare, limit:
 
 
 def split_between_batches(batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
-    """Take whole batches, for a loss that couples their samples. The share's workers get equally many."""
-    indices = share.scaled_to(len(batches))
+    """Take whole batches, which is right for any loss. The share's workers get equally many."""
+    # Rounding up leaves the main node, whose share is the first, a batch even in the short step that ends an epoch.
+    indices = range(*(math.ceil(bound * len(batches) / share.batch) for bound in (share.start, share.stop)))
+    num_passes = len(batches) if share.has_all_passes else math.ceil(len(indices) / share.num_workers)
     own = [batches[index] for index in indices[share.worker :: share.num_workers]]
     microbatches = [Microbatch(samples=batch, weight=1 / len(batches), num_counted=len(batch)) for batch in own]
-    while len(microbatches) < max(1, math.ceil(len(indices) / share.num_workers)):
+    while len(microbatches) < max(1, num_passes):
         microbatches.append(Microbatch(samples=batches[0], weight=0.0))
     return microbatches
+
+
+def split_step(
+    batches: Sequence[Sequence[Any]], share: BatchShare, divide: SplitBatches = split_each_batch
+) -> list[Microbatch]:
+    """Return a worker's micro-batches of a step: whole batches if its share says so, or else those of `divide`."""
+    return split_between_batches(batches, share) if share.keeps_whole(batches) else divide(batches, share)

@@ -71,6 +71,7 @@ class LoopRecipe:
         return NodeCapacity(
             min_share=min(whole.min_samples, whole.batch),
             max_share=None if plan.max_share is None else plan.max_share * whole.num_workers,
+            max_microbatch=plan.max_microbatch,
             needs_share=self._progress.workers.ctx.node_role is NodeRole.MAIN,  # only the loop's body applies an update
             prefetch_steps=plan.prefetch_steps,
             local_samples=plan.local_samples,
@@ -94,7 +95,6 @@ class LoopRecipe:
         recipe["local data"] = str(plan.local_samples is not None)
         if plan.loss_reduction == "sum":
             recipe["loss_reduction"] = "sum"
-        has_even_batches = not plan.coupled_loss and (plan.batch or 0) % (2 * plan.unit) == 0
         return JobSpec(
             name=type(progress.model).__name__,
             strategy=str(strategy),
@@ -104,7 +104,8 @@ class LoopRecipe:
             batch=plan.batch,
             steps=progress.length,
             steps_per_epoch=plan.steps_per_epoch,
-            microbatch=plan.unit if plan.unit > 1 and not has_even_batches else None,
-            share_unit=2 * plan.unit,
+            microbatch=plan.loader_batch if plan.coupled_loss else None,
+            share_unit=plan.unit,
+            counts_microbatches=progress.counts_microbatches,
             loader_batch=plan.loader_batch,
         )

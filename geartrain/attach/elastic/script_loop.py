@@ -81,6 +81,7 @@ class ScriptLoop(Loop):
         report = report.replace(
             has_overflow=self._dispatcher.scaling.has_overflow,
             data_checksum=self._data_checksum,
+            counts_microbatches=self._progress.counts_microbatches if self._progress.plan.unit > 1 else None,
         )
         return self._local_updates.complete_report(self._main_options.complete_report(report))
 
