@@ -137,6 +137,11 @@ def _add_searches_and_seeds(record: dict[str, Any]) -> dict[str, Any]:
     return {**record, "searched": {}, "seed": None, "trained_seeds": {}}
 
 
+def _add_nodes(record: dict[str, Any]) -> dict[str, Any]:
+    """Version 3 knew only elastic jobs."""
+    return {**record, "last_run": record["last_run"] and {**record["last_run"], "nodes": None}}
+
+
 CHECKPOINT = StoredFormat(description="checkpoint", oldest=8)
 """`checkpoint.json`, whose version also stands for the other files of its folder."""
 
@@ -161,5 +166,7 @@ STATE_FOLDER = StoredFormat(description="strategy state")
 POOL = StoredFormat(description="pool file")
 """The credentials of a pool's server, the note about its process, and its lists of machines and recent jobs."""
 
-LAST_RUN = StoredFormat(description="record of the last run", migrations=(_add_trainings, _add_searches_and_seeds))
+LAST_RUN = StoredFormat(
+    description="record of the last run", migrations=(_add_trainings, _add_searches_and_seeds, _add_nodes)
+)
 """What `geartrain run` remembers of a working folder."""

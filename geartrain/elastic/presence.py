@@ -78,8 +78,8 @@ class Presence(Message):
     error: str | None = None
 
 
-MachineState = Literal["idle", "receiving files", "starting", "failed"]
-"""The job itself knows the state of a node that has finished "starting"."""
+MachineState = Literal["idle", "receiving files", "starting", "training", "failed"]
+"""An elastic job itself knows the state of a node that has finished "starting". Only fixed ones say "training"."""
 
 
 class MachineDescription(Message):
@@ -92,6 +92,32 @@ class MachineDescription(Message):
     link_speed: float | None = Field(default=None, gt=0, lt=1e15)
 
 
+class RanksExit(Message):
+    """How a machine's ranks of one attempt have ended."""
+
+    attempt_id: Identifier
+    code: int
+    error: str = ""
+
+
+class RanksReport(Message):
+    """A machine's part in a fixed job.
+
+    Attributes:
+        id: New whenever the machine takes up a job, so that the launcher notices if it has lost its ranks.
+        workers: How many ranks it would start.
+        is_ready: Whether it has the job's files, and waits for an attempt.
+        is_leaving: Whether `geartrain join` is about to end.
+    """
+
+    id: Identifier
+    can_launch: bool
+    workers: int = Field(default=1, ge=1, le=64)
+    is_ready: bool = False
+    is_leaving: bool = False
+    last_exit: RanksExit | None = None
+
+
 class MachineReport(Message):
     """The heartbeat of `geartrain join`. Of the job `job_id`, it has `received` a fraction, or has an `error`."""
 
@@ -100,6 +126,7 @@ class MachineReport(Message):
     received: float | None = Field(default=None, ge=0, le=1)
     error: str | None = None
     has_left: bool = False
+    ranks: RanksReport | None = None
     description: MachineDescription = MachineDescription()
 
 

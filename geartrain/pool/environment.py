@@ -27,25 +27,35 @@ ALONE_VARIABLE = "GEARTRAIN_MAY_TRAIN_ALONE"
 SEED_VARIABLE = "GEARTRAIN_SEED"
 """The internal environment variable with a job's seed, a colon, and the folder that counts its interpreters."""
 
+FIXED_JOB_VARIABLE = "GEARTRAIN_FIXED_JOB"
+"""The internal environment variable with the `RankAssignment` of a process in a fixed job."""
+
+NEEDS_FIXED_JOB_CODE = 76
+"""The exit code with which `geartrain train` tells its launcher that the training cannot be an elastic job."""
+
 _Strategy = TypeVar("_Strategy")
 
 _STARTUP_FOLDER = Path(__file__).parents[1] / "integrations" / "startup"
 
 
-def script_environment(environment: Mapping[str, str], *, end_file: Path, strategy: str | None) -> dict[str, str]:
+def script_environment(
+    environment: Mapping[str, str], *, end_file: Path | None, strategy: str | None
+) -> dict[str, str]:
     """Return the variables that make an unchanged script, and every interpreter that it starts, train as a node.
 
     Args:
         environment: The variables that the script gets otherwise.
         end_file: A new path in an existing folder, which the script creates when the job's training has ended. On the
             main node, later trainings run alone. On another node, the script then waits a few seconds for the caller
-            to stop all its processes, so that a parent process does not go on to save or upload.
+            to stop all its processes, so that a parent process does not go on to save or upload. None in a fixed job.
         strategy: The strategy that replaces `auto`, or None.
     """
     folders = [str(_STARTUP_FOLDER)]
     if environment.get("PYTHONPATH"):
         folders.append(environment["PYTHONPATH"])
-    variables = {"PYTHONPATH": os.pathsep.join(folders), END_FILE_VARIABLE: str(end_file.absolute())}
+    variables = {"PYTHONPATH": os.pathsep.join(folders)}
+    if end_file is not None:
+        variables[END_FILE_VARIABLE] = str(end_file.absolute())
     if strategy is not None:
         variables[STRATEGY_VARIABLE] = strategy
     return variables

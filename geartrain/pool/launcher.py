@@ -8,8 +8,8 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,11 +24,14 @@ from geartrain.elastic.presence import MachineReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
-from geartrain.pool.environment import ALONE_VARIABLE, RESUME_VARIABLE, script_environment
+from geartrain.pool.environment import ALONE_VARIABLE, NEEDS_FIXED_JOB_CODE, RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileSource
+from geartrain.pool.fixed.job import FixedJob, JobServices
+from geartrain.pool.fixed.messages import FixedKind, FixedOffer, JobMachine
+from geartrain.pool.fixed.supervisor import Supervisor
 from geartrain.pool.history import report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
-from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python
+from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python
 from geartrain.pool.seeds import JobSeeds
 from geartrain.pool.server import JobServer
 from geartrain.pool.shipment import Shipment
@@ -44,7 +47,7 @@ _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGW
 
 
 class Launcher:
-    """One job.
+    """One job. It is a fixed one if the request gives its number of nodes, or if `geartrain train` asks for that.
 
     Args:
         say: Shows a line to the user.
@@ -64,6 +67,7 @@ class Launcher:
         self._offer = JobOffer(id=random_id(), manifest=content)
 
         self._is_alone = False
+        self._fixed_job: FixedJob | None = None
         self._meter = SpeedupMeter()
         self._record_payload = b""
         self._rival: str | None = None
@@ -106,7 +110,7 @@ class Launcher:
                     self._say(f"this run cannot be resumed without its command: {error}")
             with tempfile.TemporaryDirectory() as folder:
                 begin = time.monotonic()
-                code = await self._run_script(list(command), Path(folder))
+                code = await self._run_command(list(command), Path(folder))
                 result = self._meter.describe(time.monotonic() - begin)
                 if code == 0:
                     remove_listed_runs(Path(folder))
@@ -118,13 +122,16 @@ class Launcher:
             elif result is not None:
                 self._say("the job has stopped; `geartrain run --resume` continues from its last checkpoint")
             return code
+        except asyncio.CancelledError:  # by Ctrl-C, while a fixed job waits for machines
+            await self._end_offer()
+            raise
         finally:
             for task in tasks:
                 task.cancel()
 
     def _stay_alone(self, error: GeartrainError, tasks: Sequence[asyncio.Task[None]]) -> None:
         """Leave the pool before the script starts, unless the user needs other machines."""
-        if self._request.min_nodes > 1:
+        if max(self._request.min_nodes, self._request.nodes or 1) > 1:
             raise error
         self._say(f"running alone, because {'; '.join(map(str.strip, str(error).splitlines()))}")
         self._is_alone = True
@@ -140,7 +147,8 @@ class Launcher:
                 raise self._connection.rejection
             await asyncio.sleep(_POLL_SECONDS / 5)
         if self._connection.current is None:
-            self._say(f"starting alone, and trying again to reach the pool ({self._connection.error})")
+            start = "starting alone, and " if self._request.nodes is None else ""
+            self._say(f"{start}trying again to reach the pool ({self._connection.error})")
             return
         await asyncio.sleep(_LISTEN_SECONDS)
         if self._rival is not None:
@@ -156,42 +164,84 @@ class Launcher:
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
             held_back = f", but not {secrets}" if secrets else ""
             self._say(f"{line}{held_back}; `geartrain run --dry-run` lists them")
-        else:
+        elif self._request.nodes is None:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
+        elif secrets:
+            self._say(f"no other machine will get {secrets}")
 
-    async def _run_script(self, command: list[str], folder: Path) -> int:
+    async def _run_command(self, command: list[str], folder: Path) -> int:
         if command[0].endswith(".py"):
             command = [find_python(), *command]
-        end_file = folder / "ended"
         self._invite.write(folder / "invite")  # trackers may record the environment
-        environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
+        if self._request.nodes is None:
+            code = await self._run_elastic_job(command, folder)
+            if code != NEEDS_FIXED_JOB_CODE or not self._request.is_own_command:
+                return code
+        return await self._run_fixed_job(command, folder)
+
+    async def _run_elastic_job(self, command: list[str], folder: Path) -> int:
+        end_file = folder / "ended"
+        environment = self._environment(folder, end_file)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
-        environment.update(self._record_file.script_variables())
         environment[ALONE_VARIABLE] = str(int(self._request.min_nodes <= 1))
         if self._is_alone:
             end_file.touch()
-        environment.update(self._manifest.seeds.variables(folder / "starts"))
-        if self._resume:
-            environment[RESUME_VARIABLE] = "1"
-        script = ScriptProcesses(command, environment, self._request.num_workers or default_num_workers(command))
-        with ExitStack() as cleanup:
-            cleanup.callback(script.release)
-            cleanup.callback(self._bar.hide)
-            _forward_signals(script, cleanup, before_suspending=self._bar.hide)
+        with self._start(command, environment, self._request.num_workers or default_num_workers(command)) as script:
             next_offer = 0.0
             while (code := script.poll()) is None:
                 if time.monotonic() >= next_offer:
                     next_offer = time.monotonic() + _OFFER_SECONDS
-                    self._offer = self._offer.replace(has_ended=end_file.exists())
-                    await self._publish_offer()
-                    self._read_record()
-                    self._bar.draw()
-                    with suppress(OSError):
-                        os.utime(self._record_file.path)  # see `LastRunRecord.open_run`
+                    await self._renew_offer(self._offer.replace(has_ended=end_file.exists()))
                 await asyncio.sleep(_POLL_SECONDS)
         self._read_record()
         return code
+
+    async def _run_fixed_job(self, command: list[str], folder: Path) -> int:
+        request = self._request
+        kind: FixedKind = "training" if request.is_own_command else "program"
+        workers = request.num_workers or default_num_ranks(command, kind)
+        main = JobMachine(id=random_id(), user=self._invite.user, name=self._invite.machine_name, workers=workers)
+
+        async def offer(fixed: FixedOffer) -> None:
+            await self._renew_offer(self._offer.replace(fixed=fixed, has_ended=False))
+
+        services = JobServices(
+            connection=self._connection,
+            offer=offer,
+            start=lambda ranks: self._start(command, self._environment(folder, None), ranks),
+            say=self._say,
+        )
+        supervisor = Supervisor(main, kind, request.nodes, request.min_nodes, time.monotonic())
+        self._fixed_job = FixedJob(supervisor, kind, folder / "invite", services)
+        return await self._fixed_job.run()
+
+    def _environment(self, folder: Path, end_file: Path | None) -> dict[str, str]:
+        environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
+        environment.update(self._record_file.script_variables())
+        environment.update(self._manifest.seeds.variables(folder / f"starts-{random_id()}"))
+        if self._resume:
+            environment[RESUME_VARIABLE] = "1"
+        return environment
+
+    @contextmanager
+    def _start(
+        self, command: list[str], environment: Mapping[str, str], workers: int | Sequence[Mapping[str, str]]
+    ) -> Iterator[ScriptProcesses]:
+        script = ScriptProcesses(command, environment, workers)
+        with ExitStack() as cleanup:
+            cleanup.callback(script.release)
+            cleanup.callback(self._bar.hide)
+            _forward_signals(script, cleanup, before_suspending=self._bar.hide)
+            yield script
+
+    async def _renew_offer(self, offer: JobOffer) -> None:
+        self._offer = offer
+        await self._publish_offer()
+        self._read_record()
+        self._bar.draw()
+        with suppress(OSError):
+            os.utime(self._record_file.path)  # see `LastRunRecord.open_run`
 
     async def _publish_offer(self) -> None:
         if self._is_alone:
@@ -251,6 +301,9 @@ class Launcher:
             return
         self._machines.add(name)
         is_own_job = report.job_id == self._offer.id
+        if self._fixed_job is not None:  # a machine may still be stopping its part of an earlier job
+            own = report if is_own_job else MachineReport(has_left=report.has_left, description=report.description)
+            self._fixed_job.hear(user, name, own)
         self._bar.update(name, report.received if is_own_job else None)
         if is_own_job and report.error is not None:
             self._handle_failure(name, report.error)

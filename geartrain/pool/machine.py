@@ -8,7 +8,7 @@ import re
 import shlex
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,16 +22,18 @@ from geartrain.common.number_format import format_duration
 from geartrain.common.redaction import redact_secrets
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
-from geartrain.elastic.presence import MachineReport
+from geartrain.elastic.presence import MachineReport, RanksExit, RanksReport
+from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import InviteRevokedError, PersistentConnection, subject
 from geartrain.network.invite import Invite
 from geartrain.pool.description import Describer
 from geartrain.pool.environment import RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileCache, unpack
+from geartrain.pool.fixed.messages import Attempt, RankAssignment
 from geartrain.pool.logs import LogService
 from geartrain.pool.machine_folder import MachineFolder
 from geartrain.pool.messages import JobOffer, Manifest
-from geartrain.pool.processes import ScriptProcesses, default_num_workers, find_python, is_python
+from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python, is_python
 from geartrain.pool.server import pool_folder
 
 FIRST_BACKOFF_SECONDS = 5.0
@@ -51,13 +53,29 @@ _EXCEPTION_LINE = re.compile(r"^(?:\[rank\d+\]: )?((?:\w+\.)*\w*(?:Error|Excepti
 
 @dataclass
 class _Job:
-    """The job that this machine helps with. `launcher` is the user whose subject has carried the offer."""
+    """The job that this machine helps with.
+
+    Attributes:
+        launcher: The user whose subject has carried the offer.
+        ranks: This machine's part, once it has taken up the job as a fixed one.
+    """
 
     offer: JobOffer
     launcher: str
     launcher_name: str
     last_heard: float
     task: asyncio.Task[None] | None = None
+    ranks: RanksReport | None = None
+
+    @property
+    def attempt(self) -> Attempt | None:
+        """The attempt of a fixed job that runs now, if it includes this machine."""
+        attempt = None if self.offer.fixed is None or self.offer.has_ended else self.offer.fixed.attempt
+        return attempt if attempt is not None and self.ranks is not None and attempt.includes(self.ranks.id) else None
+
+    def report_ranks(self, **changes: object) -> None:
+        assert self.ranks is not None, "it is a fixed job"
+        self.ranks = self.ranks.replace(**changes)
 
 
 class Machine:
@@ -151,7 +169,10 @@ class Machine:
     async def _publish_report(self) -> None:
         name = self._invite.machine_name
         description = self._describer.describe(self._connection.current, is_idle=self._job is None)
-        payload = encode_heartbeat(name, self._report.replace(description=description))
+        report = self._report.replace(description=description)
+        if self._job is not None and self._job.ranks is not None:
+            report = report.replace(job_id=self._job.offer.id, ranks=self._job.ranks)
+        payload = encode_heartbeat(name, report)
         await self._connection.publish(subject(self._invite.user, "machine", name), payload)
 
     # --- following the launchers --------------------------------------------------------------------------------------
@@ -183,18 +204,32 @@ class Machine:
         if job.offer.has_ended or silence > _ABANDON_SECONDS:
             await self._stop_job()
             self._say(f"The job of {job.launcher_name} has ended. Waiting for the next one.")
-        elif job.task is None:
+        elif job.offer.fixed is not None and job.ranks is None:
+            await self._stop_task(job)  # it may have begun as an elastic job
+            job.ranks = RanksReport(id=random_id(), can_launch=self._invite.can_launch)
+            if job.offer.fixed.kind == "program" and not self._invite.can_launch:
+                self._say(f"{job.launcher_name} runs a program for torchrun, which needs an invite with --launch.")
+            else:
+                job.task = asyncio.create_task(self._help(job))
+        elif job.task is None and job.ranks is None:
             job.task = asyncio.create_task(self._help(job))
-        elif job.task.done():
+        elif job.task is not None and job.task.done():
             job.task.result()  # a bug must not go unnoticed
 
     async def _stop_job(self) -> None:
-        if self._job is not None and self._job.task is not None:
-            self._job.task.cancel()
-            while not self._job.task.done():
-                await self._publish_report()
-                await asyncio.wait([self._job.task], timeout=_REPORT_SECONDS)
+        if self._job is not None:
+            await self._stop_task(self._job)
         self._job = None
+
+    async def _stop_task(self, job: _Job) -> None:
+        if job.ranks is not None:
+            job.report_ranks(is_ready=False, is_leaving=True)
+        if job.task is not None:
+            job.task.cancel()
+            while not job.task.done():
+                await self._publish_report()
+                await asyncio.wait([job.task], timeout=_REPORT_SECONDS)
+        job.task = None
         self._report = MachineReport()
 
     async def _send_request(self, payload: bytes) -> None:
@@ -216,7 +251,9 @@ class Machine:
             problem = await self._try_node(job)
             if problem is None:
                 self._report = MachineReport()
-                return
+                if job.ranks is None:
+                    return
+                continue  # a fixed job may start again
             if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
                 backoff = FIRST_BACKOFF_SECONDS
             self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
@@ -233,7 +270,10 @@ class Machine:
                 manifest = await self._receive(job, folder)
                 self._report = MachineReport(state="starting", job_id=job.offer.id)
                 with self._logs.serving(self._stored.log, manifest.environment):
-                    await self._run_node(manifest, folder)
+                    if job.ranks is None:
+                        await self._run_node(manifest, folder)
+                    else:
+                        await self._run_ranks(job, manifest, folder)
             except (GeartrainError, OSError) as error:
                 return self._stored.describe_error(error)[:_MAX_ERROR_LENGTH]
         return None
@@ -263,38 +303,82 @@ class Machine:
         self._report = self._report.replace(received=fraction)
 
     async def _run_node(self, manifest: Manifest, folder: Path) -> None:
-        command = list(manifest.command)
-        if command[0] == "python":
-            command[0] = find_python()
-        elif command[0].endswith(".py"):
-            command.insert(0, find_python())
         end_file = folder.with_name(f"{folder.name}.ended")
+        workers = self._num_workers or default_num_workers(_local_command(manifest))
+        script = self._start(manifest, folder, workers, end_file)
+        await _supervise(script, end_file.exists)
+        code = script.poll()
+        if code and not end_file.exists():
+            raise RunError("{}", self._describe_failure(manifest, code))
+
+    async def _run_ranks(self, job: _Job, manifest: Manifest, folder: Path) -> None:
+        """Wait for an attempt of a fixed job, and run this machine's ranks until they or the attempt end."""
+        assert job.offer.fixed is not None and job.ranks is not None, "it is a fixed job"
+        kind = job.offer.fixed.kind
+        job.report_ranks(is_ready=True, workers=self._num_workers or default_num_ranks(_local_command(manifest), kind))
+        self._report = MachineReport()
+        last_exit = job.ranks.last_exit
+        while (attempt := job.attempt) is None or (last_exit is not None and last_exit.attempt_id == attempt.id):
+            await asyncio.sleep(_POLL_SECONDS)
+        job.report_ranks(is_ready=False)
+        self._report = MachineReport(state="training")
+        assignment = RankAssignment(kind=kind, attempt=attempt, invite_file=self._folder / "invite")
+        try:
+            script = self._start(manifest, folder, assignment.variables(job.ranks.id), end_file=None)
+        except (GeartrainError, OSError) as error:
+            job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=1, error=str(error)))
+            raise
+        await _supervise(script, lambda: job.attempt != attempt)
+        if job.attempt == attempt:
+            code = script.poll() or 0
+            problem = self._describe_failure(manifest, code) if code else ""
+            job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=code, error=problem))
+        while job.attempt == attempt:  # most jobs end now, and need no new folder
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def _start(
+        self, manifest: Manifest, folder: Path, workers: int | Sequence[Mapping[str, str]], end_file: Path | None
+    ) -> ScriptProcesses:
         environment = os.environ | manifest.environment
         environment |= script_environment(environment, end_file=end_file, strategy=manifest.strategy)
         environment |= manifest.seeds.variables(folder.with_name(f"{folder.name}.starts"))
-        environment.update(GEARTRAIN_JOIN=str(self._folder / "invite"), PYTHONUNBUFFERED="1", PWD=str(folder))
-        environment.pop("GEARTRAIN_MAIN", None)
-        environment.pop(RESUME_VARIABLE, None)
+        environment.update(PYTHONUNBUFFERED="1", PWD=str(folder))
+        for name in ("GEARTRAIN_JOIN", "GEARTRAIN_MAIN", RESUME_VARIABLE):
+            environment.pop(name, None)
+        if end_file is not None:
+            environment["GEARTRAIN_JOIN"] = str(self._folder / "invite")
+        with self._stored.log.open("wb") as log:
+            script = ScriptProcesses(_local_command(manifest), environment, workers, folder=folder, log=log)
+        self._say(f"Started. Its output goes to {self._stored.log}")
+        return script
 
-        log_path = self._stored.log
-        num_workers = self._num_workers or default_num_workers(command)
-        with log_path.open("wb") as log:
-            script = ScriptProcesses(command, environment, num_workers, folder=folder, log=log)
-        self._say(f"Started. Its output goes to {log_path}")
-        try:
-            while script.poll() is None and not end_file.exists():
-                await asyncio.sleep(_POLL_SECONDS)
-        except asyncio.CancelledError:
-            script.send_signal(signal.SIGTERM)  # a node that says goodbye spares the others a wait
-            deadline = time.monotonic() + _LEAVE_SECONDS
-            while script.poll() is None and not end_file.exists() and time.monotonic() < deadline:
-                await asyncio.sleep(_POLL_SECONDS)
-            raise
-        finally:
-            script.kill()
-        code = script.poll()
-        if code and not end_file.exists():
-            raise RunError("{}", redact_secrets(describe_failure(log_path, code, command[0]), manifest.secret_values))
+    def _describe_failure(self, manifest: Manifest, code: int) -> str:
+        problem = describe_failure(self._stored.log, code, _local_command(manifest)[0])
+        return redact_secrets(problem, manifest.secret_values)
+
+
+def _local_command(manifest: Manifest) -> list[str]:
+    command = list(manifest.command)
+    if command[0] == "python":
+        command[0] = find_python()
+    elif command[0].endswith(".py"):
+        command.insert(0, find_python())
+    return command
+
+
+async def _supervise(script: ScriptProcesses, is_over: Callable[[], bool]) -> None:
+    """Wait until the processes end or their work is over, and leave none of them behind."""
+    try:
+        while script.poll() is None and not is_over():
+            await asyncio.sleep(_POLL_SECONDS)
+    except asyncio.CancelledError:
+        script.send_signal(signal.SIGTERM)  # a node that says goodbye spares the others a wait
+        deadline = time.monotonic() + _LEAVE_SECONDS
+        while script.poll() is None and not is_over() and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+        raise
+    finally:
+        script.kill()
 
 
 def describe_failure(log_path: Path, code: int, program: str) -> str:

@@ -8,6 +8,7 @@ from pydantic import AfterValidator, Field, NonNegativeInt
 
 from geartrain.common.job_record import Identifier, Message
 from geartrain.common.redaction import secret_values
+from geartrain.pool.fixed.messages import FixedOffer
 from geartrain.pool.seeds import JobSeeds
 
 CHUNK_BYTES = 2**18
@@ -57,11 +58,13 @@ class JobOffer(Message):
 
     Attributes:
         has_ended: Whether the machines should stop their nodes.
+        fixed: None in an elastic job. That may become a fixed one, but not the other way round.
     """
 
     id: Identifier
     manifest: FileContent
     has_ended: bool = False
+    fixed: FixedOffer | None = None
 
 
 class ChunkRequest(Message):

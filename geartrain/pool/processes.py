@@ -21,6 +21,7 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.protocol import random_id
+from geartrain.pool.fixed.messages import FixedKind
 from geartrain.pool.orphans import run_when_orphaned
 from geartrain.runtime.launch.launcher_env import make_torchrun_env
 
@@ -58,6 +59,11 @@ def default_num_workers(command: Sequence[str]) -> int:
     return 1
 
 
+def default_num_ranks(command: Sequence[str], kind: FixedKind) -> int:
+    """Return the number of a machine's ranks in a fixed job."""
+    return default_num_workers(command) if kind == "program" else max(_count_gpus(), 1)
+
+
 def _count_gpus() -> int:
     try:
         listing = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=10, check=True).stdout
@@ -77,7 +83,11 @@ class ScriptProcesses:
     They end when this process dies.
 
     Args:
+        workers: Their number, or the variables of each if they are the ranks of a larger job.
         log: The file for all output. Without it, they use this process's, and the first one gets its input.
+
+    Attributes:
+        was_signalled: Whether they have been asked to stop.
 
     Raises:
         ConfigurationError: If the program cannot be started.
@@ -87,7 +97,7 @@ class ScriptProcesses:
         self,
         command: Sequence[str],
         environment: Mapping[str, str],
-        num_workers: int,
+        workers: int | Sequence[Mapping[str, str]],
         *,
         folder: Path | None = None,
         log: IO[bytes] | None = None,
@@ -96,9 +106,11 @@ class ScriptProcesses:
         self._workers: list[subprocess.Popen[bytes]] = []
         self._watchdogs = ExitStack()
         self._failure: tuple[int, float] | None = None  # the first exit code other than 0, and its time
-        self._is_stopping = False
+        self.was_signalled = False
+        if isinstance(workers, int):
+            workers = _worker_variables(workers, self._id)
         try:
-            for rank, variables in enumerate(_worker_variables(num_workers, self._id)):
+            for rank, variables in enumerate(workers):
                 worker = subprocess.Popen(
                     command,
                     cwd=folder,
@@ -124,7 +136,7 @@ class ScriptProcesses:
         if None not in codes:
             return 0 if self._failure is None else self._failure[0]
         # After a signal, the first worker may still be saving.
-        if self._failure is not None and not self._is_stopping:
+        if self._failure is not None and not self.was_signalled:
             waited = time.monotonic() - self._failure[1]
             if waited > 6 * _GRACE_SECONDS:
                 self.kill()
@@ -134,7 +146,7 @@ class ScriptProcesses:
 
     def send_signal(self, signum: int) -> None:
         """Pass on a signal. The processes that a script has started get only those that a terminal would send."""
-        self._is_stopping = self._is_stopping or signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+        self.was_signalled = self.was_signalled or signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
         if signum in (signal.SIGTERM, signal.SIGUSR1):
             self._signal_workers(signum)
             return

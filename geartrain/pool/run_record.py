@@ -38,6 +38,7 @@ class RunRequest(BaseModel):
         command: What this machine runs. A first word that ends in .py is run with Python.
         variables: The names of the environment variables to send.
         num_workers: The processes on this machine. By default, one for each GPU.
+        nodes: Makes it a fixed job on this many machines.
     """
 
     command: list[str]
@@ -47,6 +48,12 @@ class RunRequest(BaseModel):
     variables: list[str] = []
     num_workers: int | None = None
     min_nodes: int = 1
+    nodes: int | None = None
+
+    @property
+    def is_own_command(self) -> bool:
+        """Whether it runs geartrain's own training, and not a user's program."""
+        return self.command[:2] in (["geartrain", "train"], ["geartrain", "compare"])
 
     @property
     def command_hash(self) -> str:
