@@ -16,8 +16,10 @@ _MAX_EVENTS = 16
 _MAX_EVICTED = 64
 
 Identifier = Annotated[str, Field(pattern=r"^[A-Za-z0-9-]{1,64}$")]
-EventKind = Literal["joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected", "postponed"]
-StandbyReason = Literal["slow", "unhelpful", "late", "costly"]
+EventKind = Literal[
+    "joined", "refused", "left", "failed", "late", "evicted", "repaired", "rejected", "postponed", "unshareable"
+]
+StandbyReason = Literal["slow", "unhelpful", "late", "costly", "unshareable"]
 
 
 class Message(BaseModel):
@@ -52,6 +54,8 @@ class JobSpec(Message):
         steps: The length of the job, or None if only the loop knows it. Other nodes follow it.
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
+        is_audited: Whether a node needs an audit before it gets a share.
+        fails_on_parts: Whether the first test of a node has ended its script. Later ones divide no batch.
         settings: Further options of the main node that the others take over, so they are not compared.
     """
 
@@ -67,6 +71,8 @@ class JobSpec(Message):
     steps: NonNegativeInt | None = None
     steps_per_epoch: float | None = None
     repeats_steps: bool = False
+    is_audited: bool = False
+    fails_on_parts: bool = False
     settings: dict[str, JsonValue] = {}
 
 
@@ -159,6 +165,13 @@ class Report(Message):
         return self.update_norm is None or math.isfinite(self.update_norm)
 
 
+class LinkRate(Message):
+    """The bytes per second that a link carries in each direction at once, and the seconds of a round trip."""
+
+    bytes_per_second: Annotated[float, Field(ge=1, allow_inf_nan=False)]
+    round_trip: Annotated[float, Field(ge=0, allow_inf_nan=False)]
+
+
 class Member(Message):
     """A node: one launch, with one or more workers.
 
@@ -178,6 +191,7 @@ class Member(Message):
         next_start, next_stop: The same from `JobRecord.next_shares_step` on.
         strikes: The number of consecutive rounds in which its contribution was rejected.
         is_muted: Whether it must give its contribution to this round a weight of zero.
+        link: Its link to the main node, which `auto` measures when it joins.
         finding: What its tests before it joined allow, if it has run any.
         is_verified: False while it must pass an audit before it gets a share.
     """
@@ -202,6 +216,7 @@ class Member(Message):
     next_stop: NonNegativeInt = 0
     strikes: NonNegativeInt = 0
     is_muted: bool = False
+    link: LinkRate | None = None
     finding: Sharing | None = None
     is_verified: bool = True
 
@@ -242,6 +257,7 @@ def describe_event(name: str, kind: str, step: int) -> str:
         "refused": "could not join",
         "late": "was late",
         "postponed": "waits on standby",
+        "unshareable": "cannot help",
     }
     return f"{name} {verbs.get(kind, kind)} after step {step}"
 

@@ -31,6 +31,7 @@ from geartrain.core.membership import Members, Membership, SharedState
 
 if TYPE_CHECKING:
     from geartrain.common.job_record import Advice, JobRecord, JobSpec, Report
+    from geartrain.common.sharing import AuditReport, Sharing
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -293,6 +294,23 @@ class ElasticNode(ABC):
     @abstractmethod
     def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
         """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`."""
+
+    @abstractmethod
+    def set_finding(self, finding: Sharing) -> None:
+        """Say what the first test of this node's loop allows. Only other nodes call this, before `begin` or `close`."""
+
+    @property
+    @abstractmethod
+    def is_audit_due(self) -> bool:
+        """Whether the step of `begin_step` is an audit step. All members then call the next two methods."""
+
+    @abstractmethod
+    def begin_audit(self, plan: Any, tensors: Mapping[str, Tensor]) -> tuple[Any, dict[str, Tensor]] | None:
+        """Return the JSON and the tensors of the main node's first worker, before any pass. See `all_gather`."""
+
+    @abstractmethod
+    def end_audit(self, report: AuditReport) -> None:
+        """Call after `end_step`. The commit verifies the members, or takes their shares. See `all_gather`."""
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:

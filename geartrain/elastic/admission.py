@@ -5,6 +5,7 @@
     unhelpful   makes the steps slower than they are with fewer nodes       the same, and one such node at a time
     costly      needs a pause that the remaining steps would not repay      the same
     late        has missed a deadline                                       30 seconds
+    unshareable could take nothing without changing the model               never
 
 Each wait doubles with every further one. When a member is lost, all but the late nodes return at once.
 """
@@ -240,6 +241,12 @@ class Admission:
         wait = min(FIRST_BACKOFF_SECONDS * 2**history.times_late, _MAX_BACKOFF_SECONDS)
         history.times_late += 1
         return self._put_on_standby(record, node, "late", now + wait)
+
+    def exclude(self, record: JobRecord, node: Member, time: float) -> JobRecord:
+        """Return the record in which a node stands by because of `record.sharing`. `time` is the Unix time."""
+        if self._nodes[node.id].return_time < math.inf:
+            record = record.with_event("unshareable", node, time, record.sharing.reason)
+        return self._put_on_standby(record, node, "unshareable", math.inf)
 
     def was_late(self, node_id: str) -> bool:
         """Return whether the node has ever missed a deadline."""

@@ -15,6 +15,7 @@ from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report
 from geartrain.elastic.accounting import account_round, round_deadline
 from geartrain.elastic.admission import Admission, DownloadEstimate, add_member, recall_all
+from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND, Audits, cannot_help, with_finding
 from geartrain.elastic.checks import reload_after_skip, repair_drift, review_round
 from geartrain.elastic.heartbeat import (
     DISCOVERY_SECONDS,
@@ -94,6 +95,7 @@ class Coordinator(RoundProtocol):
         self._mentioned: set[str] = set()  # the nodes whose refusal or departure is an event
         self._rival: str | None = None
         self._admission = Admission(min_nodes)
+        self._audits = Audits()
         self._round: RoundStatus | None = None
         self._failed_rounds = 0
         self._recent_norms = deque[float](maxlen=_RECENT_ROUNDS)
@@ -255,7 +257,17 @@ class Coordinator(RoundProtocol):
     def _with_joining(self, record: JobRecord, states: Sequence[NodeState] = (NodeState.WAITING,)) -> JobRecord:
         waiting = self._waiting_nodes(record, states)
         newcomers = [presence.node for presence in waiting if record.joiner(presence.node.id) is None]
-        return record.replace(joining=(*record.joining, *newcomers))
+        if not record.is_finished:
+            for node in newcomers:
+                record = with_finding(record, node)
+            record = self._without_useless(record, newcomers)
+        return record.replace(joining=(*record.joining, *(node for node in newcomers if node.id not in record.standby)))
+
+    def _without_useless(self, record: JobRecord, nodes: Sequence[Member]) -> JobRecord:
+        for node in nodes:
+            if cannot_help(record, node):
+                record = self._admission.exclude(record, node, self._clock())
+        return record
 
     def _admit_joining_nodes(self) -> None:
         """Make members of those that have the state. Call only while the members pause."""
@@ -267,7 +279,9 @@ class Coordinator(RoundProtocol):
             if presence.state in (NodeState.WAITING, NodeState.LEFT):
                 self._admission.note_pause(node.id, self._wait.seconds)
                 record = add_member(self.latest, presence.node, self._clock())
-                self._cancel_round(record if record.is_finished else assign_shares(record))
+                if not record.is_finished:
+                    record = self._with_advice(assign_shares(self._audits.admit(record, node.id)))
+                self._cancel_round(record)
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -343,7 +357,8 @@ class Coordinator(RoundProtocol):
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
         if ends_job:
             record = self._with_final_downloads(record)
-        else:
+        elif not self._round_is(PLAN_ROUND):  # the members have already loaded their shares of that step
+            record = self._with_audits(record, reports)
             record = reload_after_skip(repair_drift(record, reports, self._clock()), reports)
             record = assign_shares(record) if has_returning_member else balance_shares(record)
             if record.end_step is None:
@@ -351,6 +366,17 @@ class Coordinator(RoundProtocol):
             record = self._with_advice(self._with_joining(record))
         self._cancel_round(record.replace(pause_step=record.open_step if self._needs_pause(record) else None))
         self.record = self.latest
+
+    def _round_is(self, purpose: str) -> bool:
+        return self._round is not None and self._round.purpose.startswith(purpose)
+
+    def _with_audits(self, record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
+        if not self._round_is(REPORT_ROUND):
+            return self._audits.plan(record) if self._round_is("update") else record
+        reviewed = self._audits.review(record, reports, self._clock())
+        if (reviewed.members, reviewed.sharing) == (record.members, record.sharing):
+            return reviewed
+        return assign_shares(self._without_useless(reviewed, reviewed.members[1:]))
 
     def _needs_pause(self, record: JobRecord) -> bool:
         if record.joining or not record.is_delayed:
@@ -546,7 +572,10 @@ class Coordinator(RoundProtocol):
                 continue
             self._mentioned.add(node_id)
             kind: EventKind = "left" if presence.main_id == self.node.id else "refused"
-            self._publish(self.latest.with_event(kind, presence.node, self._clock(), presence.error))
+            record = self.latest.with_event(kind, presence.node, self._clock(), presence.error)
+            if presence.main_id is None and presence.node.finding is not None:  # it has not survived its first test
+                record = record.replace(spec=record.spec.replace(fails_on_parts=True))
+            self._publish(record)
 
     def _mention_other_version(self, address: str, name: str, version: str) -> None:
         if address not in self._mentioned:

@@ -57,7 +57,7 @@ class JobLog:
                 logger.warning("%s", event)
                 if event.kind in ("left", "failed", "late", "evicted"):
                     self._announced.discard(event.name)
-                if event.kind not in ("refused", "postponed"):
+                if event.kind not in ("refused", "postponed", "unshareable"):
                     self._loss_step = event.step
             self._last_event = max(self._last_event, event.number)
         if record.main_id == own_id:
@@ -74,12 +74,12 @@ class JobLog:
 
     def show_members(self, record: JobRecord) -> None:
         """Log the members of a step or a round that this node takes part in, if they have changed."""
-        members = [member.id for member in record.members]
+        members = [member.id for member in record.members if member.is_verified]
         if members == self._members or record.end_step is not None:  # no step follows
             return
         self.update()
         self._members = members
-        names = ", ".join(member.name for member in record.members)
+        names = ", ".join(member.name for member in record.members if member.is_verified)
         own = record.member(self._protocol.node.id)
         if own is not None and len(members) > 1:
             names += f" (this is {own.name})"
@@ -87,7 +87,7 @@ class JobLog:
         # The first step of the open round, because nodes notice the change at different steps of it.
         logger.info("Step %d has %s: %s", record.step + 1, count, names)
         for member in record.members[1:]:
-            if member.name not in self._announced:
+            if member.is_verified and member.name not in self._announced:
                 self._announced.add(member.name)
                 logger.warning("%s", _describe_join(record, member))
 
@@ -95,6 +95,10 @@ class JobLog:
 def _describe_join(record: JobRecord, member: Member) -> str:
     device = f" ({member.device})" if member.device else ""
     text = f"{member.name}{device} has joined at step {record.step + 1}"
+    if record.spec.is_audited:
+        text += ", is verified"
+    elif member.local_samples is not None:
+        text += ", is not verified because its data is its own"
     share = member.share or member.next_share
     if record.spec.batch is None or not share:
         return text

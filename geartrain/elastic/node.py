@@ -26,10 +26,13 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.job_record import JobRecord, JobSpec, StandbyReason
+from geartrain.common.sharing import AuditReport, Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, ElasticNode, Loop, LoopSetup, Work
 from geartrain.core.membership import Members, Membership, SharedState
+from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND
 from geartrain.elastic.averaging import average_differing
+from geartrain.elastic.broadcast import broadcast_from_main
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.protocol import RoundProtocol, random_id
 from geartrain.elastic.record_shares import may_divide_microbatches
@@ -407,6 +410,24 @@ class Node(ElasticNode):
         fraction = 0.0 if assignment is None else assignment.fraction  # without a share, its statistics are outdated
         return average_differing(tensors, max(fraction, _STANDBY_WEIGHT) / len(self._session.shards), members.group)
 
+    def set_finding(self, finding: Sharing) -> None:
+        self._session.finding = finding
+        if (protocol := self._session.protocol) is not None:
+            protocol.node = protocol.node.replace(finding=finding)
+
+    @property
+    def is_audit_due(self) -> bool:
+        record = self.record
+        return record is not None and record.audit_step == self.step and len(record.members) > 1
+
+    def begin_audit(self, plan: Any, tensors: Mapping[str, Tensor]) -> tuple[Any, dict[str, Tensor]] | None:
+        return self._rounds.run(
+            PLAN_ROUND, lambda members: broadcast_from_main(plan, tensors, members.group), precedes_step=True
+        )
+
+    def end_audit(self, report: AuditReport) -> None:
+        self._rounds.run(REPORT_ROUND, lambda members: True, audit=report)
+
     def state_dict(self) -> dict[str, Any]:
         if self.record is None:
             return {} if self._transfers is None else dict(self._setup.saved)
@@ -478,7 +499,7 @@ def _log_standby(reason: StandbyReason, record: JobRecord | None) -> None:
     if reason == "late":
         logger.warning("This node was left out of the job because it was late, and will join again soon")
         return
-    if reason == "costly":  # the main node's event has the numbers
+    if reason in ("costly", "unshareable"):  # the main node's event explains it
         return
     cause = "the others are faster without it"
     if reason == "slow" and record is not None and not may_divide_microbatches(record):

@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 
 from geartrain.common.errors import RunError
 from geartrain.common.job_record import JobRecord, Report
+from geartrain.common.sharing import AuditReport
 from geartrain.core.elastic import Loop, LoopSetup
 from geartrain.core.gradients.finite import UpdateNorms
 from geartrain.core.hooks import LooksAhead, StepHooks
@@ -335,13 +336,21 @@ class NodeRounds:
     # --- the node's own rounds ----------------------------------------------------------------------------------------
 
     def run(
-        self, purpose: str, exchange: Callable[[Members], _Result], *, value: Any = None, ends_job: bool = False
+        self,
+        purpose: str,
+        exchange: Callable[[Members], _Result],
+        *,
+        value: Any = None,
+        audit: AuditReport | None = None,
+        precedes_step: bool = False,
+        ends_job: bool = False,
     ) -> _Result | None:
         """Call `exchange` on all members until a round is committed. Return None if this node has dropped out.
 
         Args:
             exchange: It must change no state, since it is called again if a member is lost.
-            value: See `Report`.
+            value, audit: See `Report`.
+            precedes_step: Whether the open step has yet to be computed, so that the commit must not count it.
         """
         self.complete_open_round()
         purpose = f"{purpose} in step {self._position.step}"
@@ -351,8 +360,9 @@ class NodeRounds:
             report = None
             with suppress(RuntimeError):
                 result = exchange(members)
-                report = Report(value=value, speed=self.work.meter.speed)
-            if self._finish_exchange(watched, report, self._step_of_commit, ends_job=ends_job):
+                report = Report(value=value, audit=audit, speed=self.work.meter.speed)
+            step = self._position.step if precedes_step else self._step_of_commit
+            if self._finish_exchange(watched, report, step, ends_job=ends_job):
                 return result
         return None
 

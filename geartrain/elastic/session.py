@@ -20,6 +20,7 @@ from geartrain.common.devices import device_name
 from geartrain.common.errors import ConfigurationError, GeartrainError, NodeRefusedError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Member, Message, StandbyReason
 from geartrain.common.progress import note_progress
+from geartrain.common.sharing import Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment
 from geartrain.core.membership import Members
@@ -157,7 +158,7 @@ class Session:
     """One worker's part of that connection. All workers of the node call the methods at the same points.
 
     Attributes:
-        shards: See `Member`.
+        shards, finding: See `Member`.
         protocol: Only the first worker has one, and on the main node only once its loop has begun.
         transport, monitor: They exist after `connect`.
     """
@@ -176,6 +177,7 @@ class Session:
         self.position = Position()
         self.leave_request = LeaveRequest()
         self.shards = (0,) * ctx.num_workers
+        self.finding: Sharing | None = None
         self.protocol: RoundProtocol | None = None
         self.is_closed = False
         self._is_connected = False
@@ -203,6 +205,7 @@ class Session:
             name=self.options.name,
             device=device_name(self.ctx.device),
             shards=self.shards,
+            finding=self.finding,
             free_memory=psutil.virtual_memory().available // self.ctx.num_workers,
             needs_final_model=self.options.needs_final_model and not self.options.is_main,
         )
