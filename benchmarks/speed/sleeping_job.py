@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib
 import logging
 import multiprocessing
+import os
 import tempfile
 import time
 from contextlib import ExitStack
@@ -21,6 +22,7 @@ from torch import Tensor, nn
 import geartrain as gt
 from benchmarks.common.wan import ROUTER, ROUTER_ADDRESS, Wan
 from benchmarks.faults.nodes import preload_modules
+from geartrain.network.direct_links import DIRECT_LINKS_VARIABLE
 
 BATCH = 96
 NUM_LAYERS = 48
@@ -126,6 +128,7 @@ def run(job: SleepingJob) -> list[float]:
 
         def run_node(rank: int) -> None:
             wan.enter(f"node-{rank}")
+            os.environ[DIRECT_LINKS_VARIABLE] = "0"  # predictions are for the relay
             logging.getLogger("geartrain").setLevel(logging.INFO if rank == 0 else logging.ERROR)
             _train(job, rank, invite, times[rank])
 

@@ -1,1 +1,1 @@
-"""Messages between the workers of a job, through a NATS server. Only `group.py` needs PyTorch."""
+"""Messages between the workers of a job, on direct links or through a NATS server. Only the groups need PyTorch."""

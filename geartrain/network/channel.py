@@ -26,6 +26,8 @@ from geartrain.network.chunks import (
     BLOCK_BYTES,
     CONTROL_LANE,
     FRAME_OVERHEAD_BYTES,
+    MAX_CHUNK_BYTES,
+    MAX_LINK_CHUNK_BYTES,
     ChunkHeader,
     ChunkSender,
     FrameKind,
@@ -108,6 +110,10 @@ class _IncomingMessage:
             raise ValueError(f"expected {self._max_bytes}")
         if size > self._max_bytes:
             raise ValueError(f"expected at most {self._max_bytes}")
+        if len(payload) == size and not payload.readonly:  # a direct link gives its buffer away
+            self.data = payload
+            self.missing_blocks = 0
+            return
         if not self._has_block:
             self.data = np.empty(size, dtype=np.uint8).data
             self.missing_blocks = math.ceil(size / BLOCK_BYTES)
@@ -133,6 +139,14 @@ class _EarlyChunks:
     time: float
     channels_opened: int
     by_message: dict[_MessageKey, list[tuple[ChunkHeader, memoryview]]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class PeerRoute:
+    """How messages travel to a peer. `rate` is in bytes per second, and None until long ones have taken this route."""
+
+    is_direct: bool
+    rate: float | None
 
 
 class Channel:
@@ -198,6 +212,13 @@ class Channel:
                 self._add_chunk(header, payload)
         return message.future
 
+    def wait_for_link(self, peer: int, seconds: float) -> None:
+        """Wait up to `seconds` for a direct link to `peer`, if there can be one. The first message asks for it."""
+        transfers = self._transfers
+        if transfers._send_direct is not None:
+            with transfers._route_changed:
+                transfers._route_changed.wait_for(lambda: self._members[peer] in transfers._direct_peers, seconds)
+
     def abort(self, reason: str, *, is_local: bool = False) -> None:
         """Fail all members' transfers at the next tick. It takes no lock, so a signal handler may call it."""
         if self.error is None:
@@ -236,20 +257,28 @@ class Transfers:
         address: This worker's address.
         publish: Takes a peer's `wire_id`, a lane and a frame. It may drop the frame, and must not block or call back.
         clock: Returns the time in seconds.
+        send_direct: Replaces `publish` after `change_route`. It takes the frame's header and payload separately.
 
     Attributes:
         early_bytes: The part of `MAX_EARLY_BYTES` that is in use.
     """
 
     def __init__(
-        self, address: str, publish: Callable[[bytes, int, bytes], None], clock: Callable[[], float] = time.monotonic
+        self,
+        address: str,
+        publish: Callable[[bytes, int, bytes], None],
+        clock: Callable[[], float] = time.monotonic,
+        send_direct: Callable[[bytes, int, bytes, bytes | memoryview], None] | None = None,
     ) -> None:
         self.address = address
         self.id = wire_id(address)
         self.early_bytes = 0
         self._publish = publish
+        self._send_direct = send_direct
+        self._direct_peers: set[bytes] = set()
         self._clock = clock
         self._lock = threading.Lock()  # also guards the channels and the senders
+        self._route_changed = threading.Condition(self._lock)
         self._serials = itertools.count()
         self._senders: dict[bytes, ChunkSender] = {}
         self._channels: dict[bytes, Channel] = {}
@@ -277,6 +306,27 @@ class Transfers:
                 self._channels_opened += 1
         return channel
 
+    def peers(self) -> set[bytes]:
+        """Return the other members of the open channels, and the workers to which this one has recently sent."""
+        with self._lock:
+            return set(self._senders).union(*(channel._members for channel in self._channels.values())) - {self.id}
+
+    def change_route(self, peer: bytes, *, is_direct: bool) -> None:
+        """Note that a direct link to `peer` has opened or closed. No message is lost."""
+        with self._lock:
+            if is_direct:
+                self._direct_peers.add(peer)
+            else:
+                self._direct_peers.discard(peer)
+            self._route_changed.notify_all()
+            if peer in self._senders:
+                self._senders[peer].change_route(self._max_chunk_bytes(peer), self._clock())
+
+    def route_to(self, peer: bytes) -> PeerRoute | None:
+        """Return how messages travel to `peer`, or None if there have been none lately."""
+        with self._lock:
+            return PeerRoute(peer in self._direct_peers, self._senders[peer].rate) if peer in self._senders else None
+
     def is_working(self) -> bool:
         """Return whether data that this worker has asked for has arrived in the last second.
 
@@ -301,10 +351,10 @@ class Transfers:
             self.early_bytes = 0
             self._senders.clear()
 
-    def handle(self, frame: bytes) -> None:
-        """Process a frame from the network. A malformed one is dropped."""
+    def handle(self, frame: bytes, payload: memoryview | None = None) -> None:
+        """Process a frame from the network; see `parse_frame`. A malformed one is dropped."""
         try:
-            header, payload = parse_frame(frame)
+            header, payload = parse_frame(frame, payload)
         except ValueError as error:
             logger.debug("Dropped a malformed frame: %s", error)
             return
@@ -341,22 +391,32 @@ class Transfers:
             if now - self._last_waiting_time >= spread_interval(_WAITING_SECONDS, num_peers):
                 self._last_waiting_time = now
                 for channel in self._channels.values():
-                    frame = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._wire_id).pack()
+                    header = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._wire_id)
                     for peer in {key[0] for key in channel._incoming}:
-                        self._publish(peer, CONTROL_LANE, frame)
+                        self._send(peer, CONTROL_LANE, header)
                 self._release_unused(now)
 
     def _sender_to(self, peer: bytes) -> ChunkSender:
         if peer not in self._senders:
-            self._senders[peer] = ChunkSender(self.id, partial(self._publish, peer), self._serials.__next__)
+            send = partial(self._send, peer)
+            self._senders[peer] = ChunkSender(self.id, send, self._serials.__next__, self._max_chunk_bytes(peer))
         return self._senders[peer]
 
+    def _max_chunk_bytes(self, peer: bytes) -> int:
+        return MAX_LINK_CHUNK_BYTES if peer in self._direct_peers else MAX_CHUNK_BYTES
+
+    def _send(self, peer: bytes, lane: int, header: ChunkHeader, payload: bytes | memoryview = b"") -> None:
+        if self._send_direct is not None and peer in self._direct_peers:
+            self._send_direct(peer, lane, header.pack(), payload)
+        else:
+            self._publish(peer, lane, header.pack(payload))
+
     def _reply(self, header: ChunkHeader, kind: FrameKind) -> None:
-        self._publish(header.sender, CONTROL_LANE, ChunkHeader(kind, header.lane, self.id, serial=header.serial).pack())
+        self._send(header.sender, CONTROL_LANE, ChunkHeader(kind, header.lane, self.id, serial=header.serial))
 
     def _announce_abort(self, peer: bytes, channel_id: bytes, reason: str) -> None:
         header = ChunkHeader(FrameKind.ABORTED, CONTROL_LANE, self.id, channel_id)
-        self._publish(peer, CONTROL_LANE, header.pack(reason.encode(errors="replace")[:_MAX_REASON_BYTES]))
+        self._send(peer, CONTROL_LANE, header, reason.encode(errors="replace")[:_MAX_REASON_BYTES])
 
     def _handle_abort(self, header: ChunkHeader, payload: memoryview) -> None:
         channel = self._channels.get(header.channel)

@@ -1,7 +1,8 @@
 """The wire format of transfers between workers, and the flow control toward one peer.
 
 NATS delivers a message at most once, and disconnects a subscriber that falls behind. So a message travels as chunks
-that the receiver acknowledges, and a window bounds the bytes in flight.
+that the receiver acknowledges, and a window bounds the bytes in flight. Direct links carry the same frames, so a
+message survives a change of its route.
 
 A worker has several connections, its lanes, because packet loss limits the throughput of each TCP stream. Frames on one
 lane arrive in order, and so do all replies. A reply therefore proves that every earlier frame on the same lane is lost,
@@ -29,6 +30,7 @@ BLOCK_BYTES = 2**13  # fits in the initial congestion window, to which an idle T
 """A chunk consists of whole blocks, except at the end of its message."""
 
 MAX_CHUNK_BYTES = 2**19  # half of the default `max_payload` of a NATS server
+MAX_LINK_CHUNK_BYTES = 2**22  # on a direct link
 MAX_BYTES_IN_FLIGHT = 2**24  # for all peers together; fills 1 Gbit/s at a round-trip time of 130 ms
 FRAME_OVERHEAD_BYTES = 512  # counted for each chunk, so that limits on bytes also limit the number of empty chunks
 
@@ -40,6 +42,9 @@ _MIN_WINDOW_BYTES = 2**16
 _INITIAL_WINDOW_BYTES = 2**18
 _CHUNKS_PER_WINDOW = 32
 _QUEUE_SECONDS = 0.4  # the window shrinks if chunks wait longer than this in queues
+_CHUNK_SECONDS = 0.02  # a message is not cut into chunks that take less time than this
+_TIMED_BYTES = 2**18  # the time of a shorter message is mostly latency
+_RATE_SECONDS = 4.0  # older measurements fade
 _PROBE_SECONDS = 0.5
 _PEERS_PER_INTERVAL = 3
 _STALL_SECONDS = 10.0
@@ -94,12 +99,17 @@ def frame_sender(frame: bytes) -> bytes:
     return bytes(_HEADER.unpack_from(frame)[2]) if len(frame) >= _HEADER.size else b""
 
 
-def parse_frame(frame: bytes) -> tuple[ChunkHeader, memoryview]:
-    """Return a frame's header and payload. Raises `ValueError` if it is malformed or oversized."""
-    if not _HEADER.size <= len(frame) <= _HEADER.size + MAX_CHUNK_BYTES:
-        raise ValueError(f"a frame cannot have {len(frame)} bytes")
+def parse_frame(frame: bytes, payload: memoryview | None = None) -> tuple[ChunkHeader, memoryview]:
+    """Return a frame's header and payload. Raises `ValueError` if it is malformed or oversized.
+
+    A direct link delivers the `payload` apart from the rest of the frame.
+    """
+    limit = MAX_CHUNK_BYTES if payload is None else MAX_LINK_CHUNK_BYTES
+    if payload is None:
+        payload = memoryview(frame)[_HEADER.size :]
+    if len(frame) < _HEADER.size or len(payload) > limit:
+        raise ValueError(f"a frame cannot have {len(frame)} bytes, with a payload of {len(payload)}")
     header = ChunkHeader(*_HEADER.unpack_from(frame))
-    payload = memoryview(frame)[_HEADER.size :]
     if header.lane >= NUM_LANES:
         raise ValueError(f"there is no lane {header.lane}")
     if FrameKind(header.kind) == FrameKind.DATA:
@@ -165,12 +175,33 @@ class _SendLane:
     is_stalled: bool = False
 
 
+@dataclass
+class _RateMeter:
+    """The bytes per second at which long messages have recently arrived, while any were on their way."""
+
+    num_bytes: float = 0.0
+    seconds: float = 0.0
+    last_arrival: float = -math.inf
+
+    def add(self, chunk: _SentChunk, now: float) -> None:
+        if self.seconds > _RATE_SECONDS:
+            self.num_bytes /= 2
+            self.seconds /= 2
+        self.num_bytes += chunk.cost
+        self.seconds += now - max(chunk.time, self.last_arrival)
+        self.last_arrival = now
+
+    @property
+    def rate(self) -> float | None:
+        return self.num_bytes / self.seconds if self.num_bytes >= _TIMED_BYTES and self.seconds else None
+
+
 class ChunkSender:
     """Sends messages to one peer, and repeats the chunks that get lost.
 
     Args:
         sender: Identifies this worker.
-        publish: Sends a frame to the peer on a lane, or drops it.
+        send: Takes a lane, a header and a payload, and sends that frame to the peer or drops it.
         next_serial: Returns increasing numbers.
 
     Attributes:
@@ -178,12 +209,19 @@ class ChunkSender:
         last_progress: The time at which a chunk was last accepted.
     """
 
-    def __init__(self, sender: bytes, publish: Callable[[int, bytes], None], next_serial: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        sender: bytes,
+        send: Callable[[int, ChunkHeader, bytes | memoryview], None],
+        next_serial: Callable[[], int],
+        max_chunk_bytes: int,
+    ) -> None:
+        self._max_chunk_bytes = max_chunk_bytes
         self._max_window = MAX_BYTES_IN_FLIGHT
         self.last_send = -math.inf
         self.last_progress = -math.inf
         self._sender = sender
-        self._publish = publish
+        self._send = send
         self._next_serial = next_serial
         self._lanes = [_SendLane() for _ in range(NUM_LANES)]
         self._bulk_lanes = deque(range(CONTROL_LANE + 1, NUM_LANES))
@@ -193,6 +231,12 @@ class ChunkSender:
         self._window = _INITIAL_WINDOW_BYTES
         self._bytes_in_flight = 0
         self._min_round_trip = math.inf
+        self._meter = _RateMeter()
+
+    @property
+    def rate(self) -> float | None:
+        """The bytes per second at which long messages travel on the present route, if any have."""
+        return self._meter.rate
 
     @property
     def is_idle(self) -> bool:
@@ -204,6 +248,18 @@ class ChunkSender:
         self.last_send = now
         message.unsent.append(range(len(message.data)))
         self._queue_of(message).append(message)
+        self._fill_window(now)
+
+    def change_route(self, max_chunk_bytes: int, now: float) -> None:
+        """Forget what was measured, and repeat what is in flight: it may be lost, or be overtaken."""
+        self._max_chunk_bytes = max_chunk_bytes
+        self._window = _INITIAL_WINDOW_BYTES
+        self._min_round_trip = math.inf
+        self._meter = _RateMeter()
+        for lane in self._lanes:
+            lane.is_stalled = False
+            while lane.chunks:
+                self._repeat(self._pop_chunk(lane))
         self._fill_window(now)
 
     def handle_reply(self, reply: ChunkHeader, now: float) -> None:
@@ -245,7 +301,7 @@ class ChunkSender:
             if (lane.chunks or lane.is_stalled) and now - max(lane.silent_since, lane.probe_time) > probe_seconds:
                 lane.probe_time = now
                 probe = ChunkHeader(FrameKind.PROBE, index, self._sender, serial=self._next_serial())
-                self._publish(index, probe.pack())
+                self._send(index, probe, b"")
         deferred = self._deferred
         self._deferred = []
         for message in deferred:
@@ -275,6 +331,8 @@ class ChunkSender:
             message.is_deferred = False
             self._queue_of(message).append(message)
             return
+        if len(message.data) >= _TIMED_BYTES:
+            self._meter.add(chunk, now)
         round_trip = now - chunk.time
         self._min_round_trip = min(self._min_round_trip, round_trip)
         if round_trip > 2 * self._min_round_trip + _QUEUE_SECONDS:
@@ -317,10 +375,11 @@ class ChunkSender:
     def _cut_chunk(self, message: OutgoingMessage) -> range:
         """Large chunks cost less CPU time. Small ones spread evenly over the lanes, and show progress on slow links."""
         blocks_per_lane = math.ceil(len(message.data) / BLOCK_BYTES / len(self._bulk_lanes))
-        size = min(blocks_per_lane * BLOCK_BYTES, MAX_CHUNK_BYTES)
+        size = blocks_per_lane * BLOCK_BYTES
         # A message that fits in the window leaves at once, so a fast lane could not take over chunks from a slow one.
         if len(message.data) > self._window:
             size = min(size, self._window // _CHUNKS_PER_WINDOW)
+        size = min(max(size, int((self.rate or 0) * _CHUNK_SECONDS)), self._max_chunk_bytes)
         size = max(1, size // BLOCK_BYTES) * BLOCK_BYTES
         span = message.unsent.popleft()
         if len(span) > size:
@@ -336,8 +395,7 @@ class ChunkSender:
         lane.bytes_in_flight += chunk.cost
         self._bytes_in_flight += chunk.cost
         if span is None:
-            frame = message.header._replace(kind=FrameKind.OFFER, lane=index, serial=chunk.serial).pack()
+            self._send(index, message.header._replace(kind=FrameKind.OFFER, lane=index, serial=chunk.serial), b"")
         else:
             header = message.header._replace(lane=index, serial=chunk.serial, offset=span.start)
-            frame = header.pack(message.data[span.start : span.stop])
-        self._publish(index, frame)
+            self._send(index, header, message.data[span.start : span.stop])

@@ -22,7 +22,7 @@ from geartrain.network.chunks import CONTROL_LANE
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.network.heartbeat import HEARTBEAT_SECONDS, HeartbeatProcess
 from geartrain.network.invite import Invite
-from geartrain.network.routes import Lanes
+from geartrain.network.routes import RouteReport, Routes
 from geartrain.network.transport import JobTransport, PeerHeartbeat, Role, Sender
 
 MAX_HEARTBEAT_BYTES = 2**19
@@ -39,24 +39,27 @@ _CLOSE_SECONDS = 2.0
 
 
 class Client(JobTransport):
-    """One worker's connections to the server; see `JobTransport`. The constructor does not wait for them.
+    """One worker's connections to the server and its peers; see `JobTransport`. The constructor does not wait for them.
 
     A forked child, such as a data loader's worker, must not use the client. Closing it there does nothing.
 
     Args:
         address: This worker's address, which no other client of the server has ever had; see `owned_address`.
         timeout: For how many seconds heartbeats continue while native code blocks all of Python's threads.
+        has_direct_links: If False, all frames for other nodes go through the server.
     """
 
-    def __init__(self, invite: Invite, address: str, role: Role, timeout: float = 600.0) -> None:
+    def __init__(
+        self, invite: Invite, address: str, role: Role, timeout: float = 600.0, *, has_direct_links: bool = True
+    ) -> None:
         self._invite = invite
-        self._address = address
         self._subject = subject(invite.user, "main" if role == "main" else "node", address)
+        self._route_subject = subject(invite.user, "node", address, "route")
         self._timeout = timeout
         self._pid = os.getpid()
         self._is_closed = False
         self._has_news = threading.Event()
-        self._lanes = Lanes(invite, address)
+        self._routes = Routes(invite, address, has_direct_links=has_direct_links)
 
         self._heard: dict[Sender, dict[str, tuple[bytes, float]]] = {"main": {}, "node": {}, "machine": {}}
         self._payload: Callable[[], bytes | None] = lambda: None
@@ -74,7 +77,7 @@ class Client(JobTransport):
 
     @property
     def error(self) -> str | None:
-        failure = self._thread.failure or self._lanes.thread.failure
+        failure = self._thread.failure or self._routes.thread.failure
         return self._connection.error if failure is None else f"the connection to the job has failed: {failure!r}"
 
     def check(self) -> None:
@@ -86,7 +89,7 @@ class Client(JobTransport):
         """
         if self._connection.rejection is not None:
             raise self._connection.rejection
-        failure = self._thread.failure or self._lanes.thread.failure
+        failure = self._thread.failure or self._routes.thread.failure
         if failure is not None:
             raise RunError("{}", self.error) from failure
 
@@ -107,14 +110,14 @@ class Client(JobTransport):
             self._has_news.clear()
 
     def channel(self, name: str, addresses: Sequence[str], nodes: Sequence[int] | None = None) -> Channel:
-        channel = self._lanes.transfers.open(name, addresses, nodes)
-        node_of = dict(zip(addresses, channel.nodes, strict=True))
-        own_node = node_of.pop(self._address)
-        self._lanes.add_siblings(address for address, node in node_of.items() if node == own_node)
-        return channel
+        return self._routes.open(name, addresses, nodes)
+
+    def route(self) -> RouteReport | None:
+        """Return how this worker's messages reach the other nodes of its newest channel, if it has sent any."""
+        return self._routes.report()
 
     def is_transferring(self) -> bool:
-        return self._lanes.transfers.is_working()
+        return self._routes.transfers.is_working()
 
     def close(self) -> None:
         """Deliver what has been sent, for a few seconds at most, and disconnect. Pending operations fail."""
@@ -124,23 +127,23 @@ class Client(JobTransport):
         self._is_closed = True
         atexit.unregister(self.close)
         deadline = time.monotonic() + _CLOSE_SECONDS
-        while self._lanes.transfers.is_lingering() and time.monotonic() < deadline:
+        while self._routes.transfers.is_lingering() and time.monotonic() < deadline:
             time.sleep(0.01)
         flushes = [
             self._thread.submit(self._connection.flush()),
-            self._lanes.thread.submit(self._lanes.connections[CONTROL_LANE].flush()),
+            self._routes.thread.submit(self._routes.connections[CONTROL_LANE].flush()),
         ]
         concurrent.futures.wait(flushes, _CLOSE_SECONDS)
         self._thread.stop()
-        self._lanes.thread.stop()
-        self._lanes.transfers.close()
+        self._routes.thread.stop()
+        self._routes.transfers.close()
         if self._heartbeat_process is not None:
             self._heartbeat_process.close()
 
     def _on_connection_change(self) -> None:
         if self._connection.current is None:
             # The others are probably dead too, but would take longer to notice.
-            for connection in self._lanes.connections:
+            for connection in self._routes.connections:
                 connection.suspect(_PATIENCE_SECONDS)
         else:
             self._thread.submit(self._send_heartbeat())
@@ -165,6 +168,8 @@ class Client(JobTransport):
             # Nodes whose clocks agree send at the same moment, so a receiver wakes once for many heartbeats.
             await asyncio.sleep(HEARTBEAT_SECONDS - time.time() % HEARTBEAT_SECONDS)
             await self._send_heartbeat()
+            if (report := self.route()) is not None:
+                await self._connection.publish(self._route_subject, report.encode())
 
     async def _send_heartbeat(self) -> None:
         payload = self._payload()

@@ -63,6 +63,8 @@ def subject(user: str, *tokens: object) -> str:
         geartrain.USER.node.ADDRESS             those of another node
         geartrain.USER.main.RECEIVER.LANE       the frames that a main node sends
         geartrain.USER.chunks.RECEIVER.LANE     those of another node
+        geartrain.USER.KIND.RECEIVER.greeting   keeps a direct link; KIND is main or chunks, as for frames
+        geartrain.USER.node.ADDRESS.route       how any worker's tensors travel, for `geartrain status`
         geartrain.USER.machine.NAME             the heartbeats of `geartrain join`
         geartrain.USER.job                      the job that a launcher offers to those machines
         geartrain.USER.request.LAUNCHER         a machine's request for a part of a file

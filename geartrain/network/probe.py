@@ -37,7 +37,7 @@ class ServerLinkMeasurement:
 def probe_server_link(
     invite: Invite, max_bytes: int = _MAX_MESSAGE_BYTES, min_seconds: float = _MIN_TIMED_SECONDS
 ) -> ServerLinkMeasurement:
-    """Send messages to the server and back, in the same way as a node sends tensors.
+    """Send messages to the server and back, as a node without a direct link sends tensors.
 
     Their size doubles until one has `max_bytes`, or takes `min_seconds`.
 
@@ -46,8 +46,8 @@ def probe_server_link(
     """
     addresses = [secrets.token_hex(8), secrets.token_hex(8)]
     with (
-        closing(Client(invite, addresses[0], "worker")) as first,
-        closing(Client(invite, addresses[1], "worker")) as second,
+        closing(Client(invite, addresses[0], "worker", has_direct_links=False)) as first,
+        closing(Client(invite, addresses[1], "worker", has_direct_links=False)) as second,
         closing(first.channel("link probe", addresses)) as sender,
         closing(second.channel("link probe", addresses)) as receiver,
     ):

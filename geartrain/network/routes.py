@@ -1,70 +1,118 @@
-"""Carries the frames of a worker's transfers: through the server, or by Unix socket within its node."""
+"""Carries a worker's frames: by Unix socket within its node, on a direct link, or through the server."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import os
-import stat
-import struct
-import tempfile
 from collections import deque
-from collections.abc import Iterable
-from contextlib import closing, suppress
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple
 
 from nats.aio.msg import Msg
+from pydantic import Field, ValidationError
 
-from geartrain.network.channel import TICK_SECONDS, Transfers, is_main_worker, may_speak_as, wire_id
-from geartrain.network.chunks import FRAME_OVERHEAD_BYTES, MAX_BYTES_IN_FLIGHT, MAX_CHUNK_BYTES, NUM_LANES, frame_sender
+from geartrain.common.job_record import Message
+from geartrain.network.channel import TICK_SECONDS, Channel, Transfers, is_main_worker, may_speak_as, wire_id
+from geartrain.network.chunks import CONTROL_LANE, NUM_LANES, frame_sender
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
+from geartrain.network.direct_links import DirectLinks, Greeting, are_direct_links_enabled
 from geartrain.network.invite import Invite
-
-logger = logging.getLogger(__name__)
-
-MAX_FRAME_BYTES = MAX_CHUNK_BYTES + FRAME_OVERHEAD_BYTES
+from geartrain.network.siblings import Siblings
 
 _PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
-_LENGTH = struct.Struct("!I")
+_GREETING = "greeting"
 
 
-class Lanes:
+class RouteReport(Message):
+    """How messages reach other nodes. `rate` is in bytes per second, to the slowest of them."""
+
+    route: Literal["direct", "relay", "mixed"]
+    rate: float | None = Field(default=None, gt=0, lt=1e15)
+
+    @classmethod
+    def combine(cls, reports: Sequence[RouteReport]) -> RouteReport:
+        """Return the report for one or more peers or workers together."""
+        route = reports[0].route if all(report.route == reports[0].route for report in reports) else "mixed"
+        return cls(route=route, rate=min((report.rate for report in reports if report.rate), default=None))
+
+
+class _QueuedFrame(NamedTuple):
+    """A frame or a greeting. Only one for a direct link has its `payload` apart from `data`."""
+
+    peer: bytes
+    lane: int
+    data: bytes
+    payload: bytes | memoryview | None = None
+    is_greeting: bool = False
+
+
+class Routes:
     """Connects `transfers` to the network, on a thread of its own."""
 
-    def __init__(self, invite: Invite, address: str) -> None:
-        self.transfers = Transfers(address, self._publish)
+    def __init__(self, invite: Invite, address: str, *, has_direct_links: bool) -> None:
+        has_direct_links = has_direct_links and are_direct_links_enabled()
+        self.transfers = Transfers(address, self._queue, send_direct=self._queue if has_direct_links else None)
         self.thread = EventLoopThread("elastic transfers")
         self.connections: list[PersistentConnection] = []
         self._invite = invite
-        self._outbox = deque[tuple[bytes, int, bytes]]()
+        self._outbox = deque[_QueuedFrame]()
         self._has_frames = asyncio.Event()
         self._is_sending = False
-        self._siblings: dict[bytes, asyncio.StreamWriter | None] = {}
+        self._siblings = Siblings(self.transfers, self.thread, invite.fingerprint)
+        self._other_nodes: list[str] = []  # the workers of the newest channel
         for lane in range(NUM_LANES):
-            subscriptions = {subject("*", "*", self.transfers.id.hex(), lane): self._handle}
-            connection = PersistentConnection(invite, f"{address} lane {lane}", subscriptions, _PATIENCE_SECONDS)
-            self.connections.append(connection)
+            subscriptions = {subject("*", "*", self.transfers.id.hex(), lane): self._handle_frame}
+            if lane == CONTROL_LANE:
+                subscriptions[subject("*", "*", self.transfers.id.hex(), _GREETING)] = self._handle_greeting
+            self.connections.append(
+                PersistentConnection(invite, f"{address} lane {lane}", subscriptions, _PATIENCE_SECONDS)
+            )
+        self._links: DirectLinks | None = None
+        if has_direct_links:
+            self._links = DirectLinks(self.transfers, self.connections[CONTROL_LANE], self._greet)
+        for connection in self.connections:
             self.thread.spawn(connection.run())
         self.thread.spawn(self._send_frames())
         self.thread.spawn(self._tick())
 
-    def add_siblings(self, addresses: Iterable[str]) -> None:
-        """Reach these workers of the same node without the server, provided that they run on this machine."""
-        for peer in map(wire_id, addresses):
-            if not self._siblings:
-                self.thread.spawn(self._accept_siblings())
-            if peer not in self._siblings:
-                self._siblings[peer] = None
-                self.thread.spawn(self._connect_to_sibling(peer))
+    def open(self, name: str, addresses: Sequence[str], nodes: Sequence[int] | None) -> Channel:
+        """See `Transfers.open`."""
+        node_of = dict(zip(addresses, nodes or range(len(addresses)), strict=True))
+        own_node = node_of.pop(self.transfers.address)
+        self._siblings.add(address for address, node in node_of.items() if node == own_node)
+        self._other_nodes = [address for address, node in node_of.items() if node != own_node]
+        return self.transfers.open(name, addresses, nodes)
 
-    def _handle(self, message: Msg) -> None:
-        _, user, kind, *_ = message.subject.split(".")
-        sender = frame_sender(message.data)
-        if kind == _subject_kind(sender) and may_speak_as(user, sender):
+    def report(self) -> RouteReport | None:
+        """See `Client.route`."""
+        routes = filter(None, (self.transfers.route_to(wire_id(address)) for address in self._other_nodes))
+        reports = [RouteReport(route="direct" if route.is_direct else "relay", rate=route.rate) for route in routes]
+        return RouteReport.combine(reports) if reports else None
+
+    def _handle_frame(self, message: Msg) -> None:
+        if _is_from(message, frame_sender(message.data)):
             self.transfers.handle(message.data)
 
-    def _publish(self, peer: bytes, lane: int, frame: bytes) -> None:
-        self._outbox.append((peer, lane, frame))
+    def _handle_greeting(self, message: Msg) -> None:
+        size = len(self.transfers.id)
+        sender = message.data[:size]
+        if self._links is not None and sender not in self._siblings and _is_from(message, sender):
+            with suppress(ValidationError):
+                self._links.handle_greeting(sender, Greeting.model_validate_json(message.data[size:]))
+
+    def _greet(self, peer: bytes, greeting: Greeting) -> None:
+        self._queue(peer, CONTROL_LANE, self.transfers.id + greeting.encode(), is_greeting=True)
+
+    def _queue(
+        self,
+        peer: bytes,
+        lane: int,
+        data: bytes,
+        payload: bytes | memoryview | None = None,
+        *,
+        is_greeting: bool = False,
+    ) -> None:
+        self._outbox.append(_QueuedFrame(peer, lane, data, payload, is_greeting))
         if not self._is_sending:  # waking the thread costs a system call
             self._is_sending = True
             self.thread.call(self._has_frames.set)
@@ -74,66 +122,45 @@ class Lanes:
             await self._has_frames.wait()
             self._has_frames.clear()
             self._is_sending = False
+            used_links = set()
             while self._outbox:
-                peer, lane, frame = self._outbox.popleft()
-                writer = self._siblings.get(peer)
-                if writer is None or writer.is_closing():
-                    name = subject(self._invite.user, _subject_kind(self.transfers.id), peer.hex(), lane)
-                    await self.connections[lane].publish(name, frame)
-                elif writer.transport.get_write_buffer_size() < 2 * MAX_BYTES_IN_FLIGHT:
-                    writer.write(_LENGTH.pack(len(frame)) + frame)
+                frame = self._outbox.popleft()
+                if frame.payload is None:
+                    await self._publish(frame)
+                elif self._links is not None and (link := self._links.link_to(frame.peer)):
+                    link.send(frame.lane, frame.data, frame.payload)
+                    used_links.add(link)
+            for link in used_links:
+                link.receive()
+
+    async def _publish(self, frame: _QueuedFrame) -> None:
+        if frame.peer in self._siblings:
+            if self._siblings.send(frame.peer, frame.data):
+                return
+        elif self._links is not None:
+            self._links.meet(frame.peer)
+        topic = _GREETING if frame.is_greeting else frame.lane
+        name = subject(self._invite.user, _subject_kind(self.transfers.id), frame.peer.hex(), topic)
+        await self.connections[frame.lane].publish(name, frame.data)
 
     async def _tick(self) -> None:
         try:
             while True:
                 await asyncio.sleep(TICK_SECONDS)
                 self.transfers.tick()
+                if self._links is not None:
+                    self._links.tick()
         finally:
             self.transfers.close()  # without ticks, not even an abort would end a wait
+            if self._links is not None:
+                links, self._links = self._links, None
+                links.close()
 
-    def _socket_path(self, worker: bytes) -> Path:
-        """Return where a worker listens. Raises `OSError` unless only this user has access to the folder."""
-        folder = Path(tempfile.gettempdir(), f"geartrain-sockets-{os.getuid()}")
-        folder.mkdir(mode=0o700, exist_ok=True)
-        status = folder.lstat()
-        if status.st_uid != os.getuid() or not stat.S_ISDIR(status.st_mode) or status.st_mode & 0o077:
-            raise PermissionError(f"other users have access to {folder}")
-        # The whole path may have only about 100 characters.
-        return folder / wire_id(f"{self._invite.fingerprint} {worker.hex()}").hex()[:16]
 
-    async def _accept_siblings(self) -> None:
-        try:
-            path = self._socket_path(self.transfers.id)
-            server = await asyncio.start_unix_server(self._read_from_sibling, path, limit=MAX_FRAME_BYTES)
-        except OSError as error:
-            logger.warning("This node's workers communicate through the server (%s). Set another TMPDIR.", error)
-            return
-        try:
-            await asyncio.Event().wait()
-        finally:
-            server.close()
-            path.unlink(missing_ok=True)
-
-    async def _read_from_sibling(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Some versions of asyncio log an error if this task ends as cancelled.
-        with closing(writer), suppress(OSError, EOFError, asyncio.CancelledError):
-            while True:
-                (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-                if size > MAX_FRAME_BYTES:
-                    return
-                self.transfers.handle(await reader.readexactly(size))
-
-    async def _connect_to_sibling(self, peer: bytes) -> None:
-        """Frames may overtake each other when their route changes. That only causes some to be sent twice."""
-        while True:
-            with suppress(OSError):
-                reader, writer = await asyncio.open_unix_connection(self._socket_path(peer))
-                self._siblings[peer] = writer
-                try:
-                    await reader.read(1)  # returns when the peer closes the socket
-                finally:
-                    writer.transport.abort()
-            await asyncio.sleep(TICK_SECONDS)
+def _is_from(message: Msg, sender: bytes) -> bool:
+    """Return whether the invite that has published `message` may speak as the worker `sender`."""
+    _, user, kind, *_ = message.subject.split(".")
+    return kind == _subject_kind(sender) and may_speak_as(user, sender)
 
 
 def _subject_kind(sender: bytes) -> str:

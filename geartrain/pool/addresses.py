@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import errno
-import ipaddress
 import re
 import socket
-from contextlib import suppress
-
-import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.network.interfaces import LOOPBACK, own_ip_addresses
 from geartrain.network.invite import INVITE_PREFIX, MAX_HOSTS, is_loopback, split_address
 
 DEFAULT_PORT = 4333  # a system service of NATS may have 4222
 
 ALL_INTERFACES = "0.0.0.0"  # nats-server then accepts IPv6 too
-LOOPBACK = "127.0.0.1"
-
-_CONTAINER_BRIDGES = ("docker", "br-", "virbr", "lxcbr", "lxdbr", "cni", "podman")
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -46,33 +40,6 @@ def hosts_for_invite(given: str | None) -> list[str]:
     if re.fullmatch(r"[A-Za-z0-9._-]+", name) and not name.startswith("localhost") and name not in hosts:
         hosts.append(name)
     return hosts
-
-
-def own_ip_addresses() -> list[str]:
-    """Return the addresses at which others may reach this machine, beginning with that of its default route."""
-    default = _default_route_address()
-    statistics = psutil.net_if_stats()
-    ranks = {}
-    for interface, addresses in psutil.net_if_addrs().items():
-        if interface in statistics and "up" not in statistics[interface].flags.split(","):
-            continue
-        is_bridge = interface.startswith(_CONTAINER_BRIDGES)
-        for entry in addresses:
-            if entry.family not in (socket.AF_INET, socket.AF_INET6):
-                continue
-            address = ipaddress.ip_address(entry.address)
-            if address.version == 4 and not address.is_loopback:
-                ranks[str(address)] = (str(address) != default, is_bridge, 4)
-            elif not address.is_loopback and not address.is_link_local:  # which needs the other machine's interface
-                ranks[f"[{address}]"] = (True, is_bridge, 6)
-    return sorted(ranks, key=ranks.__getitem__)
-
-
-def _default_route_address() -> str | None:
-    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.connect(("192.0.2.1", 9))  # this only looks up the route, and sends nothing
-        return str(probe.getsockname()[0])
-    return None
 
 
 def listening_interface(host: str | None) -> str:

@@ -23,8 +23,9 @@ from geartrain.elastic.heartbeat import encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.network.discovery import advertised, is_discovery_enabled
+from geartrain.network.interfaces import own_ip_addresses
 from geartrain.network.invite import OWNER, Invite, split_address
-from geartrain.pool.addresses import ALL_INTERFACES, own_ip_addresses
+from geartrain.pool.addresses import ALL_INTERFACES
 from geartrain.pool.description import describe_hardware
 from geartrain.pool.history import RecentJob, add_to_history
 from geartrain.pool.roster import Sighting, read_roster, summarize_pool, write_roster

@@ -16,6 +16,7 @@ from geartrain.common.units import format_bandwidth
 from geartrain.elastic.heartbeat import SILENCE_SECONDS, ParsedHeartbeat
 from geartrain.elastic.presence import MachineDescription, MachineReport
 from geartrain.elastic.status import JobStatus, NodePhase, format_rough_time
+from geartrain.network.routes import RouteReport
 from geartrain.pool.history import RecentJob
 from geartrain.pool.roster import PoolSummary, Sighting
 
@@ -30,8 +31,9 @@ class MachineStatus:
         state: That of its node in the running job, or else of its `geartrain join`. "server" if it only serves.
         device, memory: What it would train on, and the bytes of that device.
         address: Its own IP address towards the server.
-        route: "local" on the server's machine, and "relay" where data goes through the server.
-        link_speed: Bytes per second to the server and back, from a short test when it joined.
+        route: In a job, how its tensors reach other machines: "direct", "relay" or "mixed". Otherwise "local" on the
+            server's machine, and "to server" on others.
+        link_speed: Bytes per second on that route: of its recent tensors, or of a short test when it joined.
         seconds_since_seen: 0 while it is online.
         error: Why its node has failed.
     """
@@ -118,8 +120,9 @@ def describe_pool(
     summary: PoolSummary,
     own_name: str,
     own_hardware: MachineDescription,
+    routes: Mapping[str, RouteReport],
 ) -> PoolStatus:
-    """Combine what the main node, the joined machines and the server's machine say."""
+    """Combine what the main node, the joined machines, their workers and the server's machine say."""
     sightings = dict(summary.machines)
     states: dict[str, NodePhase] = {name: "offline" for name in sightings if name != summary.server}
     errors = {}
@@ -146,6 +149,10 @@ def describe_pool(
         if state == "offline":
             last = sightings.get(name)
             seconds_since_seen = None if last is None else max(summary.time - last.time, 1.0)
+        route: str | None = "to server" if description.route == "relay" else description.route
+        link_speed = description.link_speed
+        if name in routes:
+            route, link_speed = routes[name].route, routes[name].rate
         machines.append(
             MachineStatus(
                 name=name,
@@ -155,8 +162,8 @@ def describe_pool(
                 memory=description.memory,
                 version=None if sighting is None else sighting.version,
                 address=description.address,
-                route=description.route,
-                link_speed=description.link_speed,
+                route=route,
+                link_speed=link_speed,
                 seconds_since_seen=seconds_since_seen,
                 error=errors.get(name),
             )

@@ -17,10 +17,10 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import wrap_write_errors
 from geartrain.common.user_folders import state_folder
+from geartrain.network.interfaces import LOOPBACK
 from geartrain.network.invite import OWNER, Invite, check_user_name, split_address
 from geartrain.pool.addresses import (
     ALL_INTERFACES,
-    LOOPBACK,
     available_port,
     default_port,
     listening_interface,

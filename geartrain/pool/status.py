@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import closing
+from collections import defaultdict
+from contextlib import closing, suppress
 from pathlib import Path
 
 from nats.aio.msg import Msg
+from pydantic import ValidationError
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.elastic.heartbeat import (
@@ -27,6 +29,7 @@ from geartrain.elastic.status import JobStatus, summarize_job
 from geartrain.network.client import Client
 from geartrain.network.connection import EventLoopThread, PersistentConnection, subject
 from geartrain.network.invite import OWNER, Invite
+from geartrain.network.routes import RouteReport
 from geartrain.pool.description import describe_hardware
 from geartrain.pool.overview import PoolStatus, describe_pool
 from geartrain.pool.roster import PoolSummary, read_roster, summarize_pool
@@ -83,9 +86,11 @@ class JobObserver:
         self._hardware = describe_hardware()
         self._summary: PoolSummary | None = None
         self._thread = EventLoopThread("pool's summary")
+        self._routes: dict[str, tuple[RouteReport, float]] = {}  # by subject, with the time of arrival
+        subscriptions = {subject("*", "node", "*", "route"): self._handle_route}
         if folder is None:
-            subscriptions = {subject(OWNER, "pool"): self._handle_summary}
-            self._thread.spawn(PersistentConnection(invite, "status", subscriptions, _UNREACHABLE_SECONDS).run())
+            subscriptions[subject(OWNER, "pool")] = self._handle_summary
+        self._thread.spawn(PersistentConnection(invite, "status", subscriptions, _UNREACHABLE_SECONDS).run())
         self._client = Client(invite, random_id(), "observer")
 
     def read(self) -> PoolStatus:
@@ -116,7 +121,25 @@ class JobObserver:
         if self._folder is not None:
             self._summary = summarize_pool(self._folder, self._hardware, read_roster(self._folder))
         summary = self._summary or PoolSummary(time=time.time())
-        return describe_pool(self._job_status(), reports, summary, self._name, self._hardware)
+        routes = self._machine_routes(summary.server or OWNER)
+        return describe_pool(self._job_status(), reports, summary, self._name, self._hardware, routes)
+
+    def _handle_route(self, message: Msg) -> None:
+        with suppress(ValidationError):
+            self._routes = {
+                **self._recent_routes(),
+                message.subject: (RouteReport.model_validate_json(message.data), time.monotonic()),
+            }
+
+    def _recent_routes(self) -> dict[str, tuple[RouteReport, float]]:
+        return {name: last for name, last in self._routes.items() if time.monotonic() - last[1] < SILENCE_SECONDS}
+
+    def _machine_routes(self, server: str) -> dict[str, RouteReport]:
+        reports = defaultdict(list)
+        for name, (report, _) in self._recent_routes().items():
+            user = name.split(".")[1]
+            reports[server if user == OWNER else user].append(report)
+        return {machine: RouteReport.combine(of_workers) for machine, of_workers in reports.items()}
 
     def _handle_summary(self, message: Msg) -> None:
         heartbeat = parse_heartbeat(message.data, PoolSummary)

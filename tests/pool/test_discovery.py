@@ -44,7 +44,7 @@ def test_invite_has_every_usable_address_and_the_name(monkeypatch):
     }
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: entries)
     monkeypatch.setattr(psutil, "net_if_stats", lambda: {"unplugged": SimpleNamespace(flags="broadcast")})
-    monkeypatch.setattr(addresses, "_default_route_address", lambda: "10.8.0.2")
+    monkeypatch.setattr("geartrain.network.interfaces._default_route_address", lambda: "10.8.0.2")
     monkeypatch.setattr(socket, "gethostname", lambda: "desktop")
     expected = ["10.8.0.2", "192.168.7.2", "[fd00::2]", "172.17.0.1", "desktop"]
     assert addresses.hosts_for_invite(None) == expected
@@ -165,4 +165,4 @@ def test_machine_finds_its_pool_behind_a_vpn_and_after_a_new_lease(tmp_path, mon
             return json.loads(machines.run("desktop", "status", "--json").output)["machines"][1]
 
         wait_until(lambda: laptop_row()["link_speed"])
-        assert (laptop_row()["address"], laptop_row()["route"]) == ("192.168.7.3", "relay")
+        assert (laptop_row()["address"], laptop_row()["route"]) == ("192.168.7.3", "to server")

@@ -9,6 +9,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.heartbeat import Header, ParsedHeartbeat, own_header
 from geartrain.elastic.presence import MachineDescription, MachineReport
 from geartrain.elastic.status import JobStatus
+from geartrain.network.routes import RouteReport
 from geartrain.pool import description
 from geartrain.pool.history import MAX_JOBS, RecentJob, add_to_history, job_name, read_history
 from geartrain.pool.overview import describe_pool
@@ -27,14 +28,19 @@ def heard(age=0.0, **fields):
     return ParsedHeartbeat(own_header(""), MachineReport(description=REMOTE, **fields), age)
 
 
-def pool(job=IDLE, own_name="pc", **reports):
+def pool(job=IDLE, own_name="pc", routes=None, **reports):
     machines = {
         "pc": Sighting(time=NOW, version="0.1.0", description=DESKTOP),
         "laptop": Sighting(time=NOW - 120, version="0.1.0", description=REMOTE.replace(device="M3")),
         "vm": None,
     }
     return describe_pool(
-        job, reports, PoolSummary(time=NOW, server="pc", machines=machines, jobs=(JOB,)), own_name, DESKTOP
+        job,
+        reports,
+        PoolSummary(time=NOW, server="pc", machines=machines, jobs=(JOB,)),
+        own_name,
+        DESKTOP,
+        routes or {},
     )
 
 
@@ -50,7 +56,8 @@ def test_idle_pool_lists_this_machine_first_and_remembers_those_offline():
         ("vm", "offline", None, None),
     ]
     text = " ".join(str(status).split())
-    assert all(part in text for part in ("pc (this)", "12 GiB", "0.1.0", "192.168.7.3", "relay", "sft.py", "1.4 times"))
+    parts = ("pc (this)", "12 GiB", "0.1.0", "192.168.7.3", "to server", "sft.py", "1.4 times")
+    assert all(part in text for part in parts)
     assert json.loads(json.dumps(status.as_json()))["recent_jobs"][0]["outcome"] == "finished"
     assert rows(pool(own_name="vm"))[0] == ("vm", "offline", "RTX 4070", None)
 
@@ -59,6 +66,13 @@ def test_state_comes_from_the_job_unless_the_node_has_failed():
     status = pool(summarize(), vm=heard(state="starting"), laptop=heard(state="failed", error="No module \x1b[2J"))
     assert [machine.state for machine in status.machines] == ["training", "failed", "training"]
     assert "laptop failed: No module \\x1b[2J" in str(status)
+
+
+def test_route_and_speed_in_a_job_are_those_of_its_tensors():
+    direct, relay = RouteReport(route="direct", rate=9e8), RouteReport(route="relay")
+    routes = {"pc": RouteReport.combine([direct, relay]), "laptop": relay}
+    shown = [(machine.route, machine.link_speed) for machine in pool(routes=routes, vm=heard()).machines]
+    assert shown == [("mixed", 9e8), ("relay", None), ("to server", 117e6)]
 
 
 def test_silent_revoked_and_other_versions():

@@ -33,9 +33,9 @@ def invite(
     The first invite creates the pool, and starts its server in the background. Only that command goes to standard
     output. The same name gives the same invite again, until it is revoked.
     """
+    from geartrain.network.interfaces import own_ip_addresses
     from geartrain.network.invite import check_user_name, is_loopback, split_address
     from geartrain.pool import wsl
-    from geartrain.pool.addresses import own_ip_addresses
 
     server = geartrain.JobServer()
     if revoke:
