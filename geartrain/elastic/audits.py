@@ -61,7 +61,7 @@ class Audits:
         self._first_step = record.step if self._first_step is None else self._first_step
         self._last_step = record.step
         retry_step = None
-        if all(member.is_verified for member in record.members):
+        if main is not None and main.summary is not None and all(each.is_verified for each in record.members):
             self._num_retries = 0
         else:  # an audit may prove nothing, as after an overflow. The main node trains without dropout in each
             retry_step = record.step + 2**self._num_retries - 1

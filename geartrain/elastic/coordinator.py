@@ -119,7 +119,7 @@ class Coordinator(RoundProtocol):
             time=clock(),
             **(saved or {}),
         )
-        self.latest = assign_shares(record).with_event("joined", node, clock())
+        self.latest = assign_shares(with_finding(record, node)).with_event("joined", node, clock())
         transport.set_heartbeat(self._heartbeat)
 
     # --- steps --------------------------------------------------------------------------------------------------------

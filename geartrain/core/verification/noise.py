@@ -68,7 +68,9 @@ class NoiseMode(DispatchMode):
         elif torch.Tag.nondeterministic_seeded in op.tags and "rrelu" not in op.name():  # it keeps its noise
             return self._draw(op, args, kwargs)
         result = op(*args, **kwargs)
-        self.has_16_bits = self.has_16_bits or _is_coarse(op, result)
+        self.has_16_bits = self.has_16_bits or (
+            _is_coarse(op, result) and not in_backward()
+        )  # there, a codec may round
         return result
 
     def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:

@@ -145,7 +145,7 @@ class SplitTest:
         difference = np.array(whole.projections)
         with np.errstate(invalid="ignore"):
             for part, weight in zip(parts, weights, strict=True):
-                if part is not None:
+                if part is not None and weight:  # a mean over no items may have no finite gradient
                     difference -= weight * np.array(part.projections)
         error = float(np.linalg.norm(difference)) / rounding_floor(whole.norm, self.usual_norm)
         return error if math.isfinite(error) else math.inf
@@ -161,6 +161,30 @@ class SplitTest:
             "  if it reads a counter, use the job's step; draw noise from PyTorch, or from the global generators"
         )
         return Sharing(division=Division.NOTHING, reason=reason)
+
+
+def combine_parts(
+    parts: Sequence[tuple[int, StepOutcome]], *, by_denominator: bool, has_summed_loss: bool
+) -> StepSummary | None:
+    """Return the summary of a step from the samples and outcomes of its parts, whose gradients are those of means."""
+    summaries = []
+    weights = []
+    for num_samples, outcome in parts:
+        if outcome.summary is None:
+            return None
+        counts = [outcome.weight, outcome.denominator if by_denominator else None, num_samples]
+        if num_samples and (weight := next(count for count in counts if count is not None)):
+            summaries.append(outcome.summary)
+            weights.append(weight)
+    if not summaries:
+        return None
+    losses = [summary.loss for summary in summaries]
+    projections = np.average([summary.projections for summary in summaries], axis=0, weights=weights)
+    return StepSummary(
+        projections=tuple(map(tuple, projections.tolist())),
+        loss=sum(losses) if has_summed_loss else float(np.average(losses, weights=weights)),
+        has_16_bits=any(summary.has_16_bits for summary in summaries),
+    )
 
 
 def _is_usable(outcome: StepOutcome) -> bool:
