@@ -62,7 +62,7 @@ def does_not_fit_guide(runner):
     # The runner has checked the exit codes, but a prediction that fails also exits with 1.
     for output in runner.outputs_of(DOES_NOT_FIT):
         assert output.startswith("Does not fit"), output
-    assert runner.outputs_of("--strategies auto")[0].startswith("Fits")
+    assert runner.outputs_of("--strategies auto")[0].startswith("Probably fits")
 
     for folder in Path("runs").iterdir():
         results = list(folder.rglob("run.json"))
