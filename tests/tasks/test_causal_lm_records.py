@@ -290,6 +290,24 @@ def test_rendering_is_linear_in_the_length_of_a_chat(read, tokenizer, monkeypatc
     assert sum(lengths) < 4 * len(messages)
 
 
+@pytest.mark.parametrize("content", ["{{ m.content }}", "{{ m.content or 'nothing' }}", "{{ m.content | tojson }}"])
+@pytest.mark.parametrize("results", [[""], [" \n"], ["7", "", ""]])
+def test_empty_tool_results_are_rendered_in_linear_time_too(read, tokenizer, monkeypatch, content, results):
+    tokenizer.chat_template = TOOL_TEMPLATE.replace("{{ m.content }}", content)
+    render = tokenizer.apply_chat_template
+    lengths = []
+    monkeypatch.setattr(tokenizer, "apply_chat_template", lambda m, **kw: lengths.append(len(m)) or render(m, **kw))
+    call = [say("assistant", "", tool_calls=[FUNCTION]), *(say("tool", result) for result in results)]
+    exchange = [Q, *call, *call, A]
+    (once,) = read([{"messages": exchange}])
+    totals = []
+    for count in (10, 100):
+        lengths.clear()
+        assert read([{"messages": exchange * count}]) == [once * count]
+        totals.append(sum(lengths))
+    assert once.count("<assistant>[") == 3 and totals[1] < 11 * totals[0]
+
+
 def test_second_run_uses_the_cache_until_an_input_changes(read, tokenizer, monkeypatch, tmp_path):
     calls = []
     monkeypatch.setattr(loading, "read_records", lambda *args: calls.append(1) or records.read_records(*args))

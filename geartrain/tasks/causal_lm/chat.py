@@ -1,8 +1,9 @@
 """Renders a conversation with a tokenizer's chat template, and finds the tokens that the assistant produces.
 
 A conversation is rendered twice: as it is, and with a numbered mark after each of its texts. A missing mark shows that
-the template drops a text. The others tell where each message ends, so that the turns are found in linear time. Only
-a turn without such a neighbor is found by rendering all the messages before it.
+the template drops a text. The others tell where each message ends, so that the turns are found in linear time. A
+turn after a message without text is found by rendering the messages since the last mark. Only if the template writes
+those differently on their own are all earlier messages rendered.
 """
 
 from __future__ import annotations
@@ -90,14 +91,15 @@ class _RenderedChat:
     """A conversation and its text.
 
     Attributes:
-        content_ends: The position in `text` after the content of each message, where that is known.
+        mark_positions: The position in `text` of each mark, where that is known. A message's index is the number of
+            the mark after its content.
     """
 
     messages: Sequence[Message]
     marked_messages: Sequence[Message]
     arguments: dict[str, Any]
     text: str
-    content_ends: dict[int, int]
+    mark_positions: dict[int, int]
 
 
 class ChatTemplate:
@@ -182,26 +184,49 @@ class ChatTemplate:
         """Return the position in the text at which the model starts to generate message `index`."""
         if index == 0:  # a greeting: there is no prompt to render
             return self._render([{"role": "assistant", "content": _PLACEHOLDER}], chat.arguments).index(_PLACEHOLDER)
-        previous = chat.content_ends.get(index - 1)
+        previous = chat.mark_positions.get(index - 1)
         if previous is not None and "tool_calls" not in chat.messages[index - 1]:
             prompt = self._ending(chat, index - 1, prompt=True)
             history = self._ending(chat, index - 1, prompt=False)
             length = _prompt_length(prompt, history, chat.text[previous : previous + len(prompt)])
             if length:
                 return previous + length
+        start = self._start_after_last_mark(chat, index)
+        if start is not None:
+            return start
         prompt = self._render(chat.messages[:index], chat.arguments, prompt=True)
         length = _prompt_length(prompt, self._render(chat.messages[:index], chat.arguments), chat.text)
         if length is None:
             raise UnknownTurnsError("it renders earlier messages differently when more follow")
         return length
 
+    def _start_after_last_mark(self, chat: _RenderedChat, index: int) -> int | None:
+        """Return `_turn_start` from a short conversation: the opening, and the last exchanges that have a mark."""
+        messages = chat.marked_messages
+        opening = next(number for number, message in enumerate(messages) if message["role"] == "assistant")
+        has_mark = False
+        for first in range(index - 1, opening, -1):
+            has_mark = has_mark or first in chat.mark_positions or "tool_calls" in messages[first]
+            if has_mark and messages[first]["role"] == "assistant":
+                break
+        else:
+            return None
+        short = [*messages[:opening], *messages[first:index]]
+        *before, prompt = _MARK.split(self._render(short, chat.arguments, prompt=True))
+        history = _MARK.split(self._render(short, chat.arguments))[-1]
+        position = chat.mark_positions.get(int(before[-1])) if before else None
+        if position is None or int(before[-1]) < first:
+            return None
+        length = _prompt_length(prompt, history, chat.text[position : position + len(prompt)])
+        return position + length if length else None
+
     def _turn_end(self, chat: _RenderedChat, index: int, start: int) -> int:
         """Return the position in the text after the end-of-turn marker of message `index`, which begins at `start`."""
         if index == len(chat.messages) - 1:
             return len(chat.text)
         message = chat.messages[index]
-        if index in chat.content_ends and "tool_calls" not in message:
-            start = chat.content_ends[index]
+        if index in chat.mark_positions and "tool_calls" not in message:
+            start = chat.mark_positions[index]
             rest = self._ending(chat, index, prompt=False)
         else:  # a tool call may end with another marker than an answer
             prompt = self._render([_QUESTION], chat.arguments, prompt=True)
@@ -227,7 +252,7 @@ class ChatTemplate:
         content = chat.messages[index]["content"]
         spaces = content[len(content.rstrip()) :]
         ending = self._endings[key]
-        keeps_spaces = chat.text.startswith(spaces + ending[:1], chat.content_ends[index])
+        keeps_spaces = chat.text.startswith(spaces + ending[:1], chat.mark_positions[index])
         return spaces + ending if keeps_spaces else ending
 
     def _end_of_turn_marker(self, arguments: dict[str, Any]) -> str:
