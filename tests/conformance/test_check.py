@@ -13,7 +13,6 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.compare.conformance.checks import ConformanceSuite
 from geartrain.compare.conformance.claims import Claims, Equivalence
-from geartrain.compare.conformance.local_claims import LocalSGDClaims
 from geartrain.core.strategy_api import StepHooks, Strategy
 from geartrain.simulator.costs.model import CostModel
 from geartrain.simulator.descriptions import describes
@@ -133,19 +132,81 @@ def test_no_strategy_passes_before_two_periods(strategy, workers):
     assert gt.check_strategies(make_task(), strategies=strategy, workers=workers).status == "failed"
 
 
+@dataclass(frozen=True, kw_only=True)
+class Combines(Strategy):
+    """Combines the replicas, or their updates, every few steps. It claims nothing."""
+
+    name = "combines"
+    paper = gt.DDP.paper
+    effect = "local"
+
+    what: str = "weights"
+    divisions: int = 1
+    period: int = 2
+
+    @property
+    def steps_per_period(self):
+        return self.period
+
+    def attach(self, ctx, loop):
+        return CombiningHooks(self, ctx, list(loop.model.parameters()))
+
+
+class CombiningHooks(StepHooks):
+    saved = ("count", "anchors")
+
+    def __init__(self, options, ctx, parameters):
+        self.options, self.ctx, self.parameters, self.count = options, ctx, parameters, 0
+        self.anchors = [parameter.detach().clone() for parameter in parameters]
+
+    @torch.no_grad()
+    def after_step(self):
+        self.count += 1
+        if self.count % self.options.period or self.ctx.num_workers == 1:
+            return
+        for parameter, anchor in zip(self.parameters, self.anchors, strict=True):
+            base = anchor if self.options.what == "updates" else 0
+            total = parameter - base
+            dist.all_reduce(total, group=self.ctx.workers)
+            anchor.copy_(parameter.copy_(base + total / self.ctx.num_workers**self.options.divisions))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers", "problem"),
+    [
+        (Combines(divisions=0), 2, "sums its workers"),
+        (Combines(what="updates", divisions=0), 2, "sums its workers"),
+        (Combines(what="updates", divisions=0, period=1), 3, "sums its workers"),
+        (Combines(what="updates", divisions=0, period=20), 1, "sums its workers"),
+        (Combines(what="updates", divisions=2, period=3), 2, "divides by their number twice"),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("optimizer", [torch.optim.SGD, pytest.param(torch.optim.Adam, marks=pytest.mark.extended)])
+def test_sum_in_place_of_the_mean_is_found_without_claims(strategy, workers, problem, optimizer):
+    task = make_task(optimizer=lambda model: optimizer(model.parameters(), lr=0.05))
+    report = gt.check_strategies(task, strategies=strategy, workers=workers, steps=2)
+    (outcome,) = [outcome for outcome in report.outcomes if outcome.status == "differs"]
+    assert not report and outcome.check == "averaging" and problem in outcome.message
+
+
+def test_command_fails_for_what_it_has_not_verified(capsys):
+    with pytest.raises(SystemExit, match="1"):
+        main(["check", "--task", "digits", "--strategies", f"{__file__}:Combines", "--steps", "2"])
+    output = capsys.readouterr().out
+    assert output.startswith("Not verified") and "differs" not in output
+
+
 @pytest.mark.extended
 def test_report_says_if_no_check_covers_the_update_rule():
     @dataclass(frozen=True, kw_only=True)
     class Unverified(gt.LocalSGD):
         name = "unverified"
 
-    @describes(Unverified)
-    class UnverifiedClaims(LocalSGDClaims):
-        def equivalences(self):
-            return ()
-
-    report = gt.check_strategies(make_task(), strategies=[Unverified(period=2), "ddp"], steps=2)
-    assert report and report.as_json()["unverified"] == ["unverified:period=2"] and "NOT verified" in str(report)
+    # The claims that it inherits pass, but run only its base class.
+    report = gt.check_strategies(make_task(), strategies=[Unverified(period=2), "ddp", "powersgd"], steps=2)
+    assert not report and report.status == "unverified"
+    assert report.as_json()["unverified"] == ["unverified:period=2"] and "NOT verified" in str(report)
 
 
 @pytest.mark.extended
@@ -170,7 +231,8 @@ def test_asynchronous_gear_keeps_its_equivalence_with_a_schedule():
 
 def test_comparison_without_updates_is_skipped():
     task = make_task(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.0))
-    assert gt.check_strategies(task, steps=2).outcomes[0].status == "skipped"
+    report = gt.check_strategies(task, steps=2)
+    assert (report.outcomes[0].status, report.status) == ("skipped", "unverified")
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,9 @@ def task_for(text):
 @pytest.mark.parametrize("text", VARIANTS)
 def test_check_passes(text):
     report = gt.check_strategies(task_for(text), strategies=text, workers=3, steps=4)
-    assert report.status == "passed", str(report)
+    # `check` has no known result for these rules. Their papers' tests compare them with plain loops.
+    is_open = text in ("hybridsgd", "symsgd", "manycore_snn:max_activity=0.1")
+    assert report.status == ("unverified" if is_open else "passed"), str(report)
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -51,11 +51,11 @@ def strategy_guide(runner):
     strategy = gt.LocalSGD(period=1, outer_optimizer="cautious.py:CautiousMomentum", **parts)
     report = gt.check_strategies("digits", strategies=[strategy], steps=2)
     assert {outcome.check for outcome in report.outcomes if outcome.status == "passed"} >= {*parts, "outer_optimizer"}
-    mistakes = {"resume": '"anchor", ', "equivalence": " / self.ctx.num_workers"}
-    for check, removed in mistakes.items():
-        Path(f"broken_{check}.py").write_text(Path("slowmo.py").read_text().replace(removed, ""))
-        report = gt.check_strategies("digits", strategies=[f"broken_{check}.py:SlowMo"])
-        assert {outcome.check for outcome in report.outcomes if outcome.status == "differs"} == {check}
+    mistakes = {'"anchor", ': {"resume"}, " / self.ctx.num_workers": {"equivalence", "averaging"}}
+    for index, (removed, checks) in enumerate(mistakes.items()):
+        Path(f"broken_{index}.py").write_text(Path("slowmo.py").read_text().replace(removed, ""))
+        report = gt.check_strategies("digits", strategies=[f"broken_{index}.py:SlowMo"])
+        assert {outcome.check for outcome in report.outcomes if outcome.status == "differs"} == checks
 
 
 def does_not_fit_guide(runner):

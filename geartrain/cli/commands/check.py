@@ -40,7 +40,7 @@ def check(
 ) -> NoReturn:
     """Check that strategies train a task correctly.
 
-    Exit code 1 for an error or an incomplete check, 2 if the request is invalid.
+    Exit code 1 for an error or a strategy that could not be verified, 2 if the request is invalid.
     """
     import_at_startup("geartrain.compare.conformance.check")
     from geartrain.compare.conformance.check import check_strategies

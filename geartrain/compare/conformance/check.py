@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
 from geartrain.compare.conformance.checks import BATCH_PER_WORKER, ConformanceSuite
-from geartrain.compare.conformance.report import CheckOutcome, StrategyCheckReport, passed_without_reference
-from geartrain.core.strategy import check_batch_size
+from geartrain.compare.conformance.claims import Claims
+from geartrain.compare.conformance.report import CheckOutcome, StrategyCheckReport
+from geartrain.core.strategy import Strategy, check_batch_size
 from geartrain.core.task.dry_run import validate_task
 from geartrain.core.task.rng import fork_rng
 from geartrain.simulator.models.tracing.meta_device import check_models_fit_in_ram
@@ -44,7 +45,7 @@ def check_strategies(
     """Test in simulation that distributed strategies train a task correctly.
 
     Training is compared with a single process, with a run resumed from a checkpoint, and with the strategies that are
-    declared equivalent. The bytes sent are compared with the prediction.
+    declared equivalent. More workers must not enlarge the update. The bytes sent are compared with the prediction.
 
     Args:
         task: A task's name, "FILE.py:NAME" or a `Task`.
@@ -59,7 +60,8 @@ def check_strategies(
         progress: See `geartrain.compare`.
 
     Returns:
-        A report that is true if no check found a problem, so that `assert geartrain.check_strategies(task)` is a test.
+        A report that is true if every strategy was verified and no check found a problem, so that
+        `assert geartrain.check_strategies(task)` is a test.
 
     Raises:
         ConfigurationError: If an argument or the task is invalid.
@@ -100,8 +102,30 @@ def check_strategies(
             reporter.start(str(strategy))
             results = list(suite.run(strategy))
             outcomes += results
-            if passed_without_reference(results, strategy.effect == "exact"):
+            if all(result.status in ("passed", "skipped") for result in results) and not _is_verified(
+                strategy, results
+            ):
                 unverified.append(str(strategy))
             reporter.done(str(strategy))
     subject = f"{format_task(task)} on {workers} worker(s), batch {batch}"
     return StrategyCheckReport(subject, tuple(outcomes), (*warnings, *suite.task_change_notes), tuple(unverified))
+
+
+def _is_verified(strategy: Strategy, outcomes: Sequence[CheckOutcome]) -> bool:
+    """Return whether the strategy's own code has reproduced a known result."""
+    passed = {outcome.check for outcome in outcomes if outcome.status == "passed"}
+    if strategy.effect == "exact" and "single_process" in passed:  # the others run it on one worker
+        return True
+    own_class = type(strategy)
+    # Our tests compare the built-in rules with their papers, which leaves the task, the options and the user's parts.
+    if own_class.__module__.startswith("geartrain."):
+        return bool(passed & {"averaging", "equivalence"})
+    equivalences = [outcome for outcome in outcomes if outcome.check == "equivalence"]
+    for claim, outcome in zip(Claims.of(strategy).equivalences(), equivalences, strict=True):
+        # A subclass inherits claims that run only its base class, and a mistake may be on both sides of a claim.
+        is_independent = type(claim.special_case) is own_class and type(claim.reference) is not own_class
+        # The result of several asynchronous workers depends on their timing, so only that of one can be known.
+        has_workers = claim.num_workers != 1 or strategy.effect == "asynchronous"
+        if outcome.status == "passed" and is_independent and has_workers:
+            return True
+    return False

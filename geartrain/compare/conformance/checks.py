@@ -18,6 +18,7 @@ from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.compare.conformance.averaging import check_averaging
 from geartrain.compare.conformance.claims import Claims, Equivalence
 from geartrain.compare.conformance.parts import check_aggregator, check_codec, check_outer_optimizer
 from geartrain.compare.conformance.reference import ReferenceRun, l2_distance, train_in_one_process
@@ -25,6 +26,7 @@ from geartrain.compare.conformance.report import CheckOutcome
 from geartrain.compare.conformance.weight_capture import (
     WeightCaptureTask,
     Weights,
+    copy_weights,
     tensor_lists_differ,
 )
 from geartrain.core.options.user_part import UserPart
@@ -54,6 +56,7 @@ A strategy that needs more fails, unless the user asks for those steps.
 """
 
 _MIN_COMMUNICATION_STEPS = 6  # time for delayed and asynchronous updates to arrive
+_MIN_AVERAGING_STEPS = 3  # in more steps, a larger update has more time to correct itself
 _UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
 
 
@@ -131,6 +134,7 @@ class ConformanceSuite:
             checks.append(("equivalence", partial(self.check_declared_equivalence, claim)))
         if strategy.effect != "exact":  # otherwise single_process covers it
             checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
+            checks.append(("averaging", partial(self.check_workers_are_averaged, strategy)))
         for name, check in checks:
             outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
             # An equivalence has options of its own, so its rejection says nothing about those of the user.
@@ -221,6 +225,27 @@ class ConformanceSuite:
             "  Check the names of your hooks, and that they apply what they receive. If the strategy communicates "
             "less often, define steps_per_period.",
         )
+
+    def check_workers_are_averaged(self, strategy: Strategy) -> CheckOutcome:
+        """Check that the size of the update does not grow or shrink with the number of workers."""
+        if not Claims.of(strategy).averages_workers:
+            return CheckOutcome("skipped", "it does not claim to average its workers")
+        if self.task.kind or strategy.data_shard(0, self.workers)[1] < self.workers:
+            return CheckOutcome("skipped", "the workers do not draw separate samples")
+        task = self._deterministic_task.with_fixed_batch(math.ceil(self.batch / self.workers))
+        suite = replace(self, batch=max(self.batch, 2 * self.workers))
+        model = task.build_model(self.seed)
+        warmup = strategy.profiling_steps
+
+        def train(workers: int) -> tuple[Weights, Weights]:
+            task.weights = copy_weights(model)
+            if warmup:
+                suite._train(task, strategy, workers, warmup)
+            before = task.weights
+            suite._train(task, strategy, workers, warmup + max(strategy.steps_per_period, _MIN_AVERAGING_STEPS))
+            return before, task.weights
+
+        return check_averaging(train, dict(model.named_parameters()), self.workers)
 
     def check_declared_equivalence(self, claim: Equivalence) -> CheckOutcome:
         """Check that two strategy configurations declared to be equivalent train to the same weights."""

@@ -57,6 +57,7 @@ class Claims(StrategyDescription):
 
     group = "geartrain.claims"
     misplaced_members: ClassVar[Mapping[str, str]] = {
+        "averages_workers": "averages_workers",
         "equivalences": "equivalences",
         "matches_single_process": "matches_single_process",
     }
@@ -65,6 +66,11 @@ class Claims(StrategyDescription):
     def matches_single_process(self) -> bool:
         """Whether a single worker produces bitwise the same weights as a plain training loop."""
         return True
+
+    @property
+    def averages_workers(self) -> bool:
+        """Whether more workers with the same gradient move the model no further. Asynchronous ones each take a step."""
+        return self.strategy.effect != "asynchronous"
 
     def equivalences(self) -> Sequence[Equivalence]:
         """Return the special cases in which this strategy must match a simpler one."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
@@ -28,8 +28,8 @@ class CheckOutcome:
         step: The first step with different weights, counted from 0.
         parameter: The first parameter that differs after that step.
         strategy: The strategy with its options.
-        check: "single_process", "equivalence", "communication", "bytes", "resume" or "periods"; for a user's parts,
-            "codec", "aggregator" or "outer_optimizer".
+        check: "single_process", "equivalence", "communication", "averaging", "bytes", "resume" or "periods"; for a
+            user's parts, "codec", "aggregator" or "outer_optimizer".
     """
 
     status: CheckStatus
@@ -48,7 +48,7 @@ class StrategyCheckReport(Result):
         subject: The task and the size of the runs.
         outcomes: One entry for each strategy and check.
         notes: Warnings about the task, and changes made to it for the comparison.
-        unverified: The strategies that passed, although no check tested their update rule on several workers.
+        unverified: The strategies that failed no check, although none tested their update rule on several workers.
     """
 
     subject: str
@@ -57,13 +57,13 @@ class StrategyCheckReport(Result):
     unverified: tuple[str, ...] = ()
 
     @property
-    def status(self) -> CheckStatus:
-        """The overall status: "differs", "failed" or "rejected" if any check has that status, else "passed"."""
+    def status(self) -> CheckStatus | Literal["unverified"]:
+        """The overall status: "differs", "failed" or "rejected" if a check has it, else "unverified" or "passed"."""
         statuses = {outcome.status for outcome in self.outcomes}
         for status in _FAILURE_STATUSES:
             if status in statuses:
                 return status
-        return "passed"
+        return "unverified" if self.unverified else "passed"
 
     def __bool__(self) -> bool:
         return self.status == "passed"
@@ -73,6 +73,8 @@ class StrategyCheckReport(Result):
         problems = sum(counts[status] for status in _FAILURE_STATUSES)
         if problems:
             headline = f"{problems} problem(s) found"
+        elif self.unverified:
+            headline = f"Not verified, although {counts['passed']} check(s) passed"
         else:
             headline = f"{counts['passed']} check(s) passed"
         if counts["skipped"]:
@@ -131,19 +133,6 @@ class StrategyCheckReport(Result):
 
     def to_html(self) -> str:
         return render_result_page(f"Checks of {self.subject}", self.display_items())
-
-
-def passed_without_reference(outcomes: Sequence[CheckOutcome], is_exact: bool) -> bool:
-    """Return whether a strategy failed no check, but its multi-worker weights were never compared with a reference."""
-    references = ["equivalence"]
-    if is_exact:  # other strategies run single_process on one worker only
-        references.append("single_process")
-    for outcome in outcomes:
-        if outcome.status in _FAILURE_STATUSES:
-            return False
-        if outcome.status == "passed" and outcome.check in references:
-            return False
-    return True
 
 
 def _format_statuses(counts: Counter[str]) -> str:

@@ -62,6 +62,7 @@ class WeightCaptureTask(Task):
         self._load_global_batch = False
         self._reshuffle_other_shards = False
         self._stream_shards: int | None = None
+        self._fixed_batch: Batch | None = None
         self.weights: Weights = {}
         self.changes: tuple[str, ...] = ()
 
@@ -88,6 +89,14 @@ class WeightCaptureTask(Task):
         """Return a copy of the task in which all data shards but the first are drawn with another seed."""
         probe = copy.copy(self)
         probe._reshuffle_other_shards = True
+        return probe
+
+    def with_fixed_batch(self, num_samples: int) -> WeightCaptureTask:
+        """Return a copy of the task in which all workers compute the same batch, at a constant learning rate."""
+        probe = copy.copy(self)
+        probe._has_schedule = False
+        with fork_rng(0):
+            probe._fixed_batch = self.example_batch(num_samples)
         return probe
 
     def has_random_loss(self, batch: int) -> bool:
@@ -182,6 +191,8 @@ class WeightCaptureTask(Task):
         return self._task.build_scheduler(optimizer) if self._has_schedule else None
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
+        if self._fixed_batch is not None:
+            batch = self._fixed_batch.map(torch.clone)  # the loss may change it
         return self._task.batch_loss(model, batch)
 
     def split_points(self) -> Sequence[str] | None:
