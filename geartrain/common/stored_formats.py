@@ -142,13 +142,19 @@ def _add_nodes(record: dict[str, Any]) -> dict[str, Any]:
     return {**record, "last_run": record["last_run"] and {**record["last_run"], "nodes": None}}
 
 
+def _add_workers_to_trials(grid: dict[str, Any]) -> dict[str, Any]:
+    """Version 4 tuned only one worker."""
+    trials = [{**trial, "workers": 1} for trial in grid.pop("one_worker_trials", [])]
+    return {**grid, "trials": trials}
+
+
 CHECKPOINT = StoredFormat(description="checkpoint", oldest=8)
 """`checkpoint.json`, whose version also stands for the other files of its folder."""
 
 RUN_RESULT = StoredFormat(description="record of a run", oldest=3)
 """`run.json` with its logs, and `history.json`, which is a part of it."""
 
-COMPARISON = StoredFormat(description="description of a grid", oldest=4)
+COMPARISON = StoredFormat(description="description of a grid", oldest=4, migrations=(_add_workers_to_trials,))
 """`grid.json`, whose version also stands for `baselines.json`."""
 
 SEARCH = StoredFormat(description="search")

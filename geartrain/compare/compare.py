@@ -128,9 +128,10 @@ def compare(
         lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning
             rate, for the same time and seeds, and is reported at its best. If that is the lowest or the highest, it is
             halved or doubled until the result gets worse.
-        one_worker_budget: With a target, one worker alone is trained with several batch sizes and learning rates, and
-            the speedup is over the best of them. This limits the estimated cost of that, as a multiple of the cost of
-            all other runs. 0 skips it, and then there is no speedup. It may be raised on resume.
+        one_worker_budget: With a target, one worker alone and then the leading strategies try several batch sizes and
+            learning rates, and the speedup compares the best of each. This limits the estimated cost of one worker's
+            trials, as a multiple of the cost of the compared runs. The strategies get about as much. 0 skips both, and
+            then there is no speedup. It may be raised on resume.
         target_loss: Stop a run when its model's loss on `eval_data` is at most this. A task without such data is
             judged on a fixed set of training samples, unless they are a stream.
         target_metric: Stop a run when the task's main metric is this or better. One that is no mean over samples,
@@ -415,7 +416,7 @@ def parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
 def _parse_one_worker_budget(given: object) -> float:
     if isinstance(given, bool) or not isinstance(given, Real) or not 0 <= float(given) < math.inf:
         raise ConfigurationError(
-            "{}: give a multiple of the cost of the other runs, like 2, or 0 to skip tuning one worker",
+            "{}: give a multiple of the cost of the other runs, like 2, or 0 to skip the tuning",
             Option("one_worker_budget", given),
         )
     return float(given)

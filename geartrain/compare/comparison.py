@@ -11,9 +11,9 @@ from rich.table import Table
 from geartrain.common.options import Option
 from geartrain.common.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.compare.grid import Grid, folder_name
-from geartrain.compare.one_worker import has_sharded_data
 from geartrain.compare.plot import Axis, comparison_figure
 from geartrain.compare.table import column_legends, entries_legend, entries_table, equal_time_legend, runs_table
+from geartrain.compare.trials.planning import has_sharded_data
 from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunResult
 from geartrain.core.trace.run_files import pretty_json, to_jsonable
 from geartrain.reports.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
@@ -24,7 +24,7 @@ from geartrain.reports.learning_curves import Quality
 from geartrain.reports.page import report_html
 from geartrain.reports.ranking import rank_runs
 from geartrain.reports.verdict import Verdict
-from geartrain.reports.verdict_text import render_verdict
+from geartrain.reports.verdict_text import describe_tuning, render_verdict
 
 
 @dataclass(repr=False)
@@ -33,7 +33,7 @@ class Comparison(Result):
 
     Attributes:
         results: One result for each run that started, ordered by cluster, number of workers and strategy.
-        one_worker_results: The runs that tuned one worker alone, if there is a target.
+        trials: The runs that tuned one worker alone and the leading strategies, if there is a target.
         baselines: The step of one worker alone, by cluster and batch size.
         baseline_errors: Why a baseline failed, under the same names. Resuming runs it again.
         interrupted: Whether the user stopped the comparison.
@@ -43,7 +43,7 @@ class Comparison(Result):
 
     grid: Grid
     results: list[RunResult] = field(default_factory=list)
-    one_worker_results: list[RunResult] = field(default_factory=list)
+    trials: list[RunResult] = field(default_factory=list)
     baselines: dict[str, Baseline] = field(default_factory=dict)
     baseline_errors: dict[str, str] = field(default_factory=dict)
     interrupted: bool = False
@@ -54,6 +54,11 @@ class Comparison(Result):
     def verdicts(self) -> list[Verdict]:
         """For each cluster, which strategy wins and why, or why none does."""
         return rank_runs(self._results_of_all_runs())
+
+    @property
+    def one_worker_results(self) -> list[RunResult]:
+        """The `trials` of one worker alone."""
+        return [run for run in self.trials if run.setup.strategy == ONE_WORKER]
 
     @property
     def best_entries(self) -> list[Entry]:
@@ -78,14 +83,15 @@ class Comparison(Result):
 
     def _results_of_all_runs(self) -> list[RunResult]:
         """Return `results`, with a placeholder for each run that did not start. The folder reads back the same."""
-        started = {folder_name(result.setup): result for result in (*self.results, *self.one_worker_results)}
+        started = {folder_name(result.setup): result for result in (*self.results, *self.trials)}
         return [started.get(name) or RunResult.missing(setup) for name, setup in self.grid.setups.items()]
 
     def plot(self, x: Axis | None = None, y: Quality | None = None, *, cluster: str | None = None) -> Figure:
         """Return a figure of the learning curves, of the time to target against bandwidth, or of scaling.
 
         Each line is a strategy's mean over seeds at its best learning rate, in a band of one standard deviation.
-        With a target, one worker at its best setting is a gray line.
+        With a target, one worker at its best setting is a gray line, and a strategy that tuning has improved
+        has a second line.
         A learning curve ends with the first seed that stops, and the others continue as thin lines.
 
         Args:
@@ -168,6 +174,8 @@ class Comparison(Result):
             yield Paragraph(text.headline, "bold")
             if details or not by_bandwidth:
                 yield from map(Paragraph, text.reasons)
+        if by_bandwidth and not details and (tuning := describe_tuning(verdicts)):
+            yield Paragraph(tuning)
         for warning in _distinct_warnings(verdicts):
             yield Paragraph(warning, "yellow")
         yield Paragraph("")
@@ -187,19 +195,15 @@ class Comparison(Result):
             yield Paragraph(line, "yellow")
         legends = entries_legend(self.grid)
         legends += equal_time_legend(self.grid)
-        legends += self._one_worker_legend(verdicts)
+        legends += self._one_worker_legend()
         if details:
             legends += column_legends(self.grid, self.results)
         for legend in legends:
             yield Paragraph(legend, "dim")
 
-    def _one_worker_legend(self, verdicts: Sequence[Verdict]) -> list[str]:
-        if not self.grid.options.has_target:
-            return []
-        if has_sharded_data(self.grid):
+    def _one_worker_legend(self) -> list[str]:
+        if self.grid.options.has_target and has_sharded_data(self.grid):
             return ["There is no speedup over one worker, because each process has only a part of the data."]
-        if any(verdict.one_worker for verdict in verdicts):
-            return ["One worker is shown at the best batch size and learning rate that were tried."]
         return []
 
     def problems(self) -> list[str]:
@@ -235,15 +239,12 @@ class Comparison(Result):
     def failure_messages(self) -> list[str]:
         """Return messages for runs that failed, were interrupted or never ran."""
         names_by_error: dict[str, list[str]] = {}  # one user error often fails many runs; report it once
-        started = [*self.results, *self.one_worker_results]
+        started = [*self.results, *self.trials]
         # Tuning tries settings that may diverge or be too large. That is no failure if another setting works.
         tuned_clusters = {verdict.scope.cluster for verdict in self.verdicts if verdict.one_worker}
         for result in started:
-            if (
-                result.setup.strategy == ONE_WORKER
-                and result.setup.cluster in tuned_clusters
-                and not result.interrupted
-            ):
+            has_alternative = result.setup.strategy != ONE_WORKER or result.setup.cluster in tuned_clusters
+            if result.setup.is_trial and has_alternative and not result.interrupted:
                 continue
             error = result.error
             if result.interrupted:
@@ -270,13 +271,14 @@ class Comparison(Result):
 
 
 def _table_rows(entries: Sequence[Entry], verdicts: Sequence[Verdict]) -> list[Entry]:
-    """Return `entries` and one worker alone, ordered by cluster, by number of workers, and then by rank."""
+    """Return `entries` and the tuned ones, ordered by cluster, by number of workers, and then by rank."""
     rows = []
     for verdict in verdicts:
         order = [*verdict.scope.ranked, *verdict.scope.unranked]
         on_cluster = [entry for entry in entries if entry.runs[0].setup.cluster == verdict.scope.cluster]
         if verdict.one_worker:
             rows.append(verdict.one_worker)
+        rows += verdict.tuned
         rows += sorted(on_cluster, key=lambda entry: (entry.workers, order.index(entry.strategy)))
     return rows
 

@@ -16,7 +16,7 @@ from geartrain.compare.measure import describe_compared_run
 from geartrain.core.results.run_result import RunSetup
 from geartrain.core.strategy import Strategy, check_batch_size, check_supports_meta
 from geartrain.core.sync_batch_norm import check_sync_batch_norm
-from geartrain.reports.loader import OneWorkerTrial
+from geartrain.reports.loader import Trial
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.engine import check_faults_supported
 from geartrain.simulator.runs.backend import place
@@ -83,12 +83,12 @@ class Adjustments:
     Attributes:
         step_limits: The steps of runs, by the names of their folders. Any other run has the comparison's `steps`.
         added_lr_scales: The scales that extend a search whose best scale was at its edge, by `lr_search_key`.
-        one_worker_trials: The trainings that tune one worker alone, in the order in which they were decided.
+        trials: The trainings that tune one worker and the leading strategies, in the order in which they were decided.
     """
 
     step_limits: Mapping[str, int] = field(default_factory=dict)
     added_lr_scales: Mapping[LrSearchKey, Sequence[float]] = field(default_factory=dict)
-    one_worker_trials: Sequence[OneWorkerTrial] = ()
+    trials: Sequence[Trial] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,8 +142,8 @@ class Grid:
                 baseline_names.add(name)
                 jobs.append(self._baseline_job(repetitions[0]))
             jobs += repetitions
-        latest_trials = {trial.key: trial for trial in self.adjustments.one_worker_trials}
-        jobs += [self.one_worker_job(trial) for trial in latest_trials.values()]
+        latest_trials = {trial.key: trial for trial in self.adjustments.trials}
+        jobs += [self.trial_job(trial) for trial in latest_trials.values()]
         return jobs
 
     @property
@@ -210,11 +210,20 @@ class Grid:
             setup = setup.model_copy(update={"max_steps": steps})
         return Job(run, options, self.startup, setup)
 
-    def one_worker_job(self, trial: OneWorkerTrial) -> Job:
-        """Return the job of a trial, whose cluster and strategy must be those of one of the `runs`."""
-        compared = next(
-            run for run in self.runs if (run.cluster.name, str(run.strategy)) == (trial.cluster, trial.strategy)
-        )
+    def compared_run(self, trial: Trial) -> Run | None:
+        """Return the one of the `runs` that a trial varies. There may be none after the workers have changed."""
+        for run in self.runs:
+            is_same = (run.cluster.name, str(run.strategy)) == (trial.cluster, trial.strategy)
+            if is_same and trial.workers in (1, run.workers):
+                return run
+        return None
+
+    def trial_job(self, trial: Trial) -> Job:
+        """Return the job of a trial that has a `compared_run`."""
+        run = self.compared_run(trial)
+        assert run is not None, "other trials are dropped on resume"
+        if trial.workers == 1:
+            run = self._on_one_worker(run)
         options = replace(
             self.options,
             steps=trial.steps,
@@ -223,13 +232,13 @@ class Grid:
             seed_varies=len(self.seeds) > 1,
             lr_scale=trial.lr_scale,
             batch_varies=True,
-            is_one_worker=True,
+            is_trial=True,
             keep_model=False,
             log_to=None,
             overwrite=False,
             resume=self.options.out is not None,  # a trial with fewer steps may have left checkpoints
         )
-        return self._job(unchecked_copy(self._on_one_worker(compared), batch=trial.batch), options)
+        return self._job(unchecked_copy(run, batch=trial.batch), options)
 
     def _on_one_worker(self, run: Run) -> Run:
         strategy = self.baseline

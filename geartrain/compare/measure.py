@@ -14,7 +14,7 @@ from geartrain.common.errors import GeartrainError, NonFiniteLossError, OutputEr
 from geartrain.common.units import format_memory
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.compare.conformance.claims import Claims
-from geartrain.core.results.run_result import ONE_WORKER, RunResult, RunSetup
+from geartrain.core.results.run_result import ONE_WORKER, TUNED_SUFFIX, RunResult, RunSetup
 from geartrain.core.task.dry_run import has_batch_norm
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.trace.run_files import to_jsonable
@@ -57,8 +57,11 @@ def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory)
     # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
     if not options.has_target:
         warmup_steps += CostModel.of(run.strategy).warmup_steps
+    strategy = setup.strategy
+    if options.is_trial:
+        strategy = ONE_WORKER if run.workers == 1 else strategy + TUNED_SUFFIX
     values = {
-        "strategy": ONE_WORKER if options.is_one_worker else setup.strategy,
+        "strategy": strategy,
         "warmup_steps": warmup_steps,
         "batch_varies": options.batch_varies,
         "is_tuned": options.is_tuned,

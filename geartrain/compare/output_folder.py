@@ -24,7 +24,7 @@ from geartrain.common.output_files import output_folder, remove_outputs, write_f
 from geartrain.common.stored_formats import COMPARISON, with_remedy
 from geartrain.compare.grid import Adjustments, Grid, LrSearchKey, folder_name, lr_search_key
 from geartrain.compare.saved_task import check_saved_task_is_trusted
-from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunSetup
+from geartrain.core.results.run_result import Baseline, RunSetup
 from geartrain.core.trace.run_files import REPORT_FILE, RUN_FILE, checksummed_json, pretty_json, to_jsonable
 from geartrain.reports.loader import (
     BASELINES_FILE,
@@ -103,7 +103,7 @@ def _saved(grid: Grid) -> bytes:
             "files": grid.files,
             "earlier_workers": grid.earlier_workers,
             "step_limits": grid.adjustments.step_limits,
-            "one_worker_trials": grid.adjustments.one_worker_trials,
+            "trials": grid.adjustments.trials,
             "runs": grid.setups,
         }
     )
@@ -123,7 +123,7 @@ def check_run_folders(folders: Iterable[Path]) -> None:
 def _has_added_scale(setup: RunSetup, saved: SavedGrid) -> bool:
     """Return whether the run has a learning-rate scale that the user did not give."""
     given = saved.arguments.get("lr_scales")
-    return setup.strategy != ONE_WORKER and given is not None and setup.lr_scale not in given
+    return not setup.is_trial and given is not None and setup.lr_scale not in given
 
 
 def _given_steps(saved: SavedGrid) -> int:
@@ -149,9 +149,8 @@ def _saved_adjustments(saved: SavedGrid, grid: Grid) -> Adjustments:
         if name not in saved.runs and continued in limits:  # its checkpoint may be beyond the comparison's steps
             limits[name] = limits[continued]
 
-    compared = {(run.cluster.name, str(run.strategy)) for run in grid.runs}
-    trials = tuple(trial for trial in saved.one_worker_trials if (trial.cluster, trial.strategy) in compared)
-    return Adjustments(step_limits=limits, added_lr_scales=added, one_worker_trials=trials)
+    trials = tuple(trial for trial in saved.trials if grid.compared_run(trial) is not None)
+    return Adjustments(step_limits=limits, added_lr_scales=added, trials=trials)
 
 
 @contextmanager
@@ -196,7 +195,7 @@ def restore_arguments(folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
         if arguments.get(name) and name not in given:
             check_saved_task_is_trusted(arguments[name])
     if "workers" in given and set(given["workers"]) != _worker_counts(saved.runs) and not arguments.get("batch"):
-        arguments["batch"] = max(setup.batch for setup in saved.runs.values() if setup.strategy != ONE_WORKER)
+        arguments["batch"] = max(setup.batch for setup in saved.runs.values() if not setup.is_trial)
     return {**arguments, **given}
 
 
@@ -256,7 +255,7 @@ def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
         )
     requested = {}
     for name, setup in saved.runs.items():
-        if setup.strategy != ONE_WORKER and not _has_added_scale(setup, saved):
+        if not setup.is_trial and not _has_added_scale(setup, saved):
             requested[name] = setup
     differences = _setup_differences(requested, grid.setups)
     if differences:

@@ -15,10 +15,10 @@ from dataclasses import replace
 from statistics import median_low
 
 from geartrain.compare.grid import Adjustments, Grid, Job, folder_name, lr_search_key
-from geartrain.compare.one_worker import next_trials
 from geartrain.compare.retiming import training_key
+from geartrain.compare.trials.planning import next_trials
 from geartrain.compare.tuner import next_lr_scales, step_limit
-from geartrain.core.results.run_result import ONE_WORKER, RunResult, RunSetup
+from geartrain.core.results.run_result import RunResult, RunSetup
 from geartrain.reports.entries import Entry, best_entry, group_runs, lr_scale_at_edge, tuning_searches
 from geartrain.reports.equal_time import cut_short_before, is_short_of, time_of_slowest, time_to_lose
 
@@ -44,7 +44,7 @@ def waiting_runs(grid: Grid) -> set[str]:
         return set()
     searches: dict[_SearchKey, list[Job]] = {}
     for job in grid.jobs:
-        if not job.is_baseline and not job.options.is_one_worker:
+        if not job.is_baseline and not job.options.is_trial:
             searches.setdefault(_search_key(job.setup), []).append(job)
     waiting = set()
     for jobs in searches.values():
@@ -65,7 +65,7 @@ def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
     decisions: list[Callable[[Grid, Sequence[RunResult]], Adjustments]] = [_widen_searches]
     if grid.options.has_target:
         decisions = [_start_waiting_runs, _extend_runs, _widen_searches]
-    compared = [run for run in results if run.setup.strategy != ONE_WORKER]
+    compared = [run for run in results if not run.setup.is_trial]
     for decide in decisions:
         adjustments = decide(grid, compared)
         if adjustments != grid.adjustments:
@@ -74,8 +74,8 @@ def next_round(grid: Grid, results: Sequence[RunResult]) -> Grid | None:
     trials = next_trials(grid, results) if grid.options.has_target else []
     if not trials:
         return None
-    all_trials = (*grid.adjustments.one_worker_trials, *trials)
-    return replace(grid, adjustments=replace(grid.adjustments, one_worker_trials=all_trials))
+    all_trials = (*grid.adjustments.trials, *trials)
+    return replace(grid, adjustments=replace(grid.adjustments, trials=all_trials))
 
 
 def _start_waiting_runs(grid: Grid, results: Sequence[RunResult]) -> Adjustments:

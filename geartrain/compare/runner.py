@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 
+from geartrain.common.metric_names import TRAINING_SET_LOSS, loss_name
 from geartrain.common.units import format_time
 from geartrain.compare.comparison import Comparison
 from geartrain.compare.dispatch import run_in_parallel
@@ -17,9 +18,10 @@ from geartrain.compare.jobs import execute_job, saved_result
 from geartrain.compare.output_folder import ComparisonFolder, open_comparison_folder
 from geartrain.compare.retiming import RetimingEngines, group_by_training
 from geartrain.compare.rounds import next_round, waiting_runs
-from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunResult
+from geartrain.core.results.run_result import Baseline, RunResult
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.progress_reporter import ProgressReporter
+from geartrain.simulator.runs.run import local_batch_sizes
 
 
 def run_grid(grid: Grid, progress: ProgressReporter, executor: Executor | None = None) -> Comparison:
@@ -48,8 +50,8 @@ def _run_jobs(
     while True:
         _complete(comparison, results, indices, folder, progress, executor)
         finished = _with_baselines(comparison, results)
-        comparison.results = [result for result in finished if result.setup.strategy != ONE_WORKER]
-        comparison.one_worker_results = [result for result in finished if result.setup.strategy == ONE_WORKER]
+        comparison.results = [result for result in finished if not result.setup.is_trial]
+        comparison.trials = [result for result in finished if result.setup.is_trial]
         adjusted = None if comparison.interrupted else next_round(comparison.grid, finished)
         if adjusted is None:
             break
@@ -96,8 +98,9 @@ def _complete(
     try:
         for index in pending:
             job = grid.jobs[index]
-            if job.options.is_one_worker:
-                grid.engines.add_batch_size(job.run.cluster, job.run.batch)
+            if job.options.is_trial:
+                for batch in sorted(local_batch_sizes(job.run)):
+                    grid.engines.add_batch_size(job.run.cluster, batch)
         for index, result in execute_jobs(grid, pending, progress, executor):
             job = grid.jobs[index]
             comparison.interrupted |= result.interrupted
@@ -152,11 +155,26 @@ def describe_outcome(job: Job, result: RunResult) -> str:
     parts = []
     if result.timing.step_time is not None:
         parts.append(f"{format_time(result.timing.step_time)} per step")
-    if result.final_loss is not None:
-        parts.append(f"loss {result.final_loss:.3g} after {result.steps} steps")
+    if not job.is_baseline and (quality := _describe_quality(result)):
+        parts.append(f"{quality} after {result.steps} steps")
     if result.timing.time_to_target is not None:
         parts.append(f"target reached in {format_time(result.timing.time_to_target)}")
     elif result.setup.has_target:
         parts.append("target not reached")
     line = f"{job}: {', '.join(parts) or 'done'}"
     return f"{line} (read)" if result.from_cache else line
+
+
+def _describe_quality(result: RunResult) -> str:
+    """Return the values that the run's targets refer to or, without a target, its last training loss."""
+    if not result.setup.has_target:
+        return "" if result.final_loss is None else f"training loss {result.final_loss:.3g}"
+    metrics = result.quality.metrics
+    names = []
+    if result.setup.target_metric is not None:
+        names.append(result.quality.metric_name)
+    if result.setup.target_loss is not None:
+        names.append(loss_name(metrics))
+    labels = {"loss": "eval loss", TRAINING_SET_LOSS: "training set loss"}
+    values = {labels.get(name, name): metrics[name] for name in names if name in metrics}
+    return ", ".join(f"{label} {value:.3g}" for label, value in values.items())

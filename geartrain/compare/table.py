@@ -12,7 +12,7 @@ from geartrain.common.number_format import format_metric, format_metrics, format
 from geartrain.common.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.common.units import format_memory, format_size
 from geartrain.compare.grid import Grid
-from geartrain.core.results.run_result import ONE_WORKER, RunResult, RunSetup, main_metric_name
+from geartrain.core.results.run_result import RunResult, RunSetup, main_metric_name
 from geartrain.reports.entries import Entry, Quantity, describe_time_to_target
 
 LEGEND = (
@@ -91,7 +91,7 @@ def _label_columns(grid: Grid, results: Sequence[RunResult], *, with_seed: bool 
     columns = {"strategy": [result.setup.strategy for result in results]}
     settings = ("cluster", "workers", "batch", "seed") if with_seed else ("cluster", "workers", "batch")
     for name in settings:
-        differs = len({getattr(result.setup, name) for result in results if result.setup.strategy != ONE_WORKER}) > 1
+        differs = len({getattr(result.setup, name) for result in results if not result.setup.is_trial}) > 1
         is_chosen = name == "batch" and (grid.run_lr_scales or any(result.setup.batch_varies for result in results))
         if differs or is_chosen:
             columns[name] = _column(results, f"setup.{name}", str)
@@ -196,7 +196,7 @@ def _any_run_compresses(results: Sequence[RunResult]) -> bool:
 
 
 def _compared_setups(grid: Grid) -> list[RunSetup]:
-    return [setup for setup in grid.setups.values() if setup.strategy != ONE_WORKER]
+    return [setup for setup in grid.setups.values() if not setup.is_trial]
 
 
 def _title(grid: Grid) -> str:

@@ -5,7 +5,7 @@ neighbors, until it beats them all. A challenger stops at the time in which the 
 the adaptive capping of Hutter and others, 2009, ParamILS.
 
 `tune_learning_rate` and `tune` take a function that trains. `search/race.py` climbs with trainings that can pause, and
-`compare/rounds.py` extends the user's own grid by the same steps. `compare/one_worker.py` climbs in those rounds.
+`compare/rounds.py` extends the user's own grid by the same steps. `compare/trials/` climbs in those rounds.
 """
 
 from __future__ import annotations

@@ -110,8 +110,9 @@ def find_crossovers(sweep: Sequence[BandwidthVerdict]) -> Iterator[Crossover]:
 
 def describe_sweep(sweep: Sequence[BandwidthVerdict]) -> list[str]:
     """Return sentences on who wins at which bandwidth: the crossovers, or else the range in which each winner won."""
+    prefix = "As given, " if any(point.verdict.tuned for point in sweep) else ""
     if crossovers := list(find_crossovers(sweep)):
-        return [str(crossover) for crossover in crossovers]
+        return [f"{prefix}{crossover}" for crossover in crossovers]
     if not any(point.verdict.winner for point in sweep):
         return []
     clauses = []
@@ -119,7 +120,7 @@ def describe_sweep(sweep: Sequence[BandwidthVerdict]) -> list[str]:
         lowest, *higher = (format_bandwidth(point.bandwidth) for point in points)
         span = f"from {lowest} to {higher[-1]}" if higher else f"at {lowest}"
         clauses.append(f"{outcome} {span}")
-    return [f"{'; '.join(clauses)}."]
+    return [f"{prefix}{'; '.join(clauses)}."]
 
 
 def _describe_outcome(point: BandwidthVerdict) -> str:
@@ -133,7 +134,7 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
     entries_by_line: dict[tuple[str, int], list[tuple[float, Entry]]] = {}
     winners = []
     for point in sweep:
-        for entry in filter(None, [*point.verdict.entries, point.verdict.one_worker]):
+        for entry in point.verdict.trained_entries:
             entries_by_line.setdefault((entry.strategy, entry.workers), []).append((point.bandwidth, entry))
         if point.verdict.winner is not None:
             time = point.verdict.ranking[0].statistics("time_to_target")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.number_format import format_workers
-from geartrain.core.results.run_result import ONE_WORKER, RunResult
+from geartrain.core.results.run_result import ONE_WORKER, TUNED_SUFFIX, RunResult
 from geartrain.reports.charts import (
     GRAY_PALETTE_INDEX,
     ChartAxis,
@@ -46,9 +46,8 @@ class LineStyles:
         workers = format_workers(run.setup.workers) if len(self.worker_counts) > 1 else ""
         if run.setup.strategy == ONE_WORKER:
             dash = len(self.worker_counts) if workers else 0
-            return LineSeries(
-                name=ONE_WORKER, points=points, color=GRAY_PALETTE_INDEX, dash=dash, dash_legend_label=workers
-            )
+            name = ONE_WORKER + TUNED_SUFFIX
+            return LineSeries(name=name, points=points, color=GRAY_PALETTE_INDEX, dash=dash, dash_legend_label=workers)
         return LineSeries(
             name=run.setup.strategy,
             points=points,
@@ -102,7 +101,8 @@ def scaling_chart(entries: Sequence[Entry], styles: LineStyles) -> alt.LayerChar
     series = []
     for color, name in enumerate(styles.strategies):
         points = [(run.setup.workers, run.throughput or 0.0) for run in runs if run.setup.strategy == name]
-        series.append(LineSeries(name=name, points=points, color=color))
+        if not name.endswith(TUNED_SUFFIX):
+            series.append(LineSeries(name=name, points=points, color=color))
     alone: dict[int, float] = {}
     for run in runs:
         if run.baseline and run.baseline.fits and run.baseline.step_time:

@@ -64,6 +64,10 @@ class Entry:
         return self.runs[0].setup.strategy
 
     @property
+    def cluster(self) -> str:
+        return self.runs[0].setup.cluster
+
+    @property
     def workers(self) -> int:
         return self.runs[0].setup.workers
 
@@ -182,6 +186,16 @@ def describe_time_to_target(runs: Sequence[RunResult]) -> str:
     if not entry.succeeded:
         return "not reached"
     return f"more than {format_table_time(entry.least_time_to_target)}"
+
+
+def time_per_sample(run: RunResult) -> float:
+    """Return the seconds per sample. They order runs as the step time does, and also those with different batches."""
+    return (run.timing.step_time or 0.0) / max(run.samples_per_timed_step, 1)
+
+
+def time_ratio(seconds: float, other_seconds: float) -> float:
+    """Return the ratio of two times, of which either may be 0."""
+    return max(seconds, 1e-30) / max(other_seconds, 1e-30)
 
 
 def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from geartrain.core.results.run_result import RunResult
 from geartrain.reports.entries import Entry
+from geartrain.reports.verdict import Stop, StopCause
 
 TIE_TOLERANCE = 0.05
 """Relative difference up to which two times, losses or traffic volumes count as equal."""
@@ -62,3 +63,19 @@ def is_short_of(run: RunResult, seconds: float) -> bool:
 def cut_short_before(entries: Iterable[Entry], seconds: float) -> list[Entry]:
     """Return the entries that might have reached the target in less than `seconds` had they continued."""
     return [entry for entry in entries if entry.may_reach_target_later and entry.least_time_to_target < seconds]
+
+
+def earliest_stop(entry: Entry) -> Stop:
+    """Return how the shortest of the runs that missed the target ended."""
+    missed = [run for run in entry.runs if run.timing.time_to_target is None]
+    run = min(missed, key=lambda run: run.learning_time)
+    setup = run.setup.replace(seed_varies=False)
+    if run.interrupted:
+        cause = StopCause.INTERRUPTED
+    elif run.error:
+        cause = StopCause.ERROR
+    elif setup.schedule_steps is not None and setup.max_steps >= setup.schedule_steps:
+        cause = StopCause.END_OF_SCHEDULE
+    else:
+        cause = StopCause.STEP_LIMIT
+    return Stop(label=setup.label, cause=cause, seconds=run.learning_time, schedule_steps=setup.schedule_steps)

@@ -9,7 +9,7 @@ from statistics import fmean, median, stdev
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.common.metric_names import TRAINING_SET_LOSS, is_lower_better, loss_name
-from geartrain.core.results.run_result import ONE_WORKER, RunResult
+from geartrain.core.results.run_result import RunResult
 from geartrain.reports.charts import ChartAxis, LineSeries, line_chart
 from geartrain.reports.comparison_figures import LineStyles, downsampling_stride, figure_title
 from geartrain.reports.entries import Entry
@@ -64,11 +64,11 @@ def learning_curve_figures(entries: Sequence[Entry], styles: LineStyles, group_t
     remarks = ""
     if any(len(entry.runs) > 1 for entry in entries):
         remarks += " Mean and standard deviation over seeds; after the first has stopped, the others are thin lines."
-    tuned = {run.setup.strategy for run in runs if run.setup.lr_scale is not None and run.setup.command == "compare"}
-    if tuned - {ONE_WORKER}:
+    compared = [run for run in runs if run.setup.command == "compare" and not run.setup.is_trial]
+    if any(run.setup.lr_scale is not None for run in compared):
         remarks += " Each strategy is shown at its best learning rate."
-    if ONE_WORKER in tuned:
-        remarks += " One worker has its own batch size and learning rate."
+    if any(run.setup.is_trial for run in runs):
+        remarks += " A tuned line has its own batch size and learning rate."
 
     figures = []
     panels: list[tuple[Progress, str, str]] = [

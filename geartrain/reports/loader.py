@@ -22,7 +22,7 @@ from geartrain.common.input_files import file_checksum, read_bytes, validate_jso
 from geartrain.common.resource_limits import MAX_SEED
 from geartrain.common.storage import wrap_read_errors
 from geartrain.common.stored_formats import COMPARISON, RUN_RESULT, with_remedy
-from geartrain.core.results.run_result import Baseline, RunResult, RunSetup
+from geartrain.core.results.run_result import ONE_WORKER, Baseline, RunResult, RunSetup
 from geartrain.core.results.schemas import Count
 from geartrain.core.trace.run_files import (
     MAX_RUN_FILE_BYTES,
@@ -43,25 +43,31 @@ JsonObject = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
-class OneWorkerTrial:
-    """A training of one worker alone, with which a comparison tunes it.
+class Trial:
+    """A training with which a comparison tunes a strategy or, with one worker, that worker alone.
 
     Attributes:
-        strategy: The compared strategy that it stands beside. One worker runs it too if a plain loop does other work.
+        strategy: A compared strategy. One worker runs it only if a plain loop does other work.
         steps: The most that it may take.
     """
 
     cluster: str
     strategy: str
-    batch: Annotated[Count, Field(ge=1)]
-    lr_scale: Annotated[FiniteFloat, Field(gt=0)]
-    seed: Annotated[int, Field(ge=0, le=MAX_SEED)]
-    steps: Annotated[Count, Field(ge=1)]
+    workers: Annotated[Count, Field(ge=1)]
+    batch: Annotated[Count, Field(ge=1)] = 1
+    lr_scale: Annotated[FiniteFloat, Field(gt=0)] = 1.0
+    seed: Annotated[int, Field(ge=0, le=MAX_SEED)] = 0
+    steps: Annotated[Count, Field(ge=1)] = 1
 
     @property
-    def key(self) -> tuple[str, int, float, int]:
+    def subject(self) -> tuple[str, str, int]:
+        """What it tunes."""
+        return self.cluster, ONE_WORKER if self.workers == 1 else self.strategy, self.workers
+
+    @property
+    def key(self) -> tuple[object, ...]:
         """What it has in common with a later trial that replaces it, and has more steps."""
-        return self.cluster, self.batch, self.lr_scale, self.seed
+        return self.subject, self.batch, self.lr_scale, self.seed
 
 
 class SavedGrid(BaseModel):
@@ -73,7 +79,7 @@ class SavedGrid(BaseModel):
         files: Content fingerprint of each user file that affects the runs.
         earlier_workers: Numbers of workers that the comparison had before it was resumed with others.
         step_limits: The steps that the comparison has chosen for runs so far, by the names of their folders.
-        one_worker_trials: Those that it has started so far, in order.
+        trials: Those that it has started so far, in order.
         runs: Each run by the name of its folder, in order.
     """
 
@@ -82,7 +88,7 @@ class SavedGrid(BaseModel):
     files: dict[str, str]
     earlier_workers: list[Count] = Field(default_factory=list)
     step_limits: dict[str, Annotated[Count, Field(ge=1)]] = Field(default_factory=dict)
-    one_worker_trials: list[OneWorkerTrial] = Field(default_factory=list)
+    trials: list[Trial] = Field(default_factory=list)
     runs: Annotated[dict[str, RunSetup], Field(min_length=1)]
 
 

@@ -25,7 +25,7 @@ from geartrain.common.output_files import (
 )
 from geartrain.common.storage import is_remote, parse_location, reject_url
 from geartrain.common.written_files import ensure_record
-from geartrain.core.results.run_result import ONE_WORKER, RunResult
+from geartrain.core.results.run_result import RunResult
 from geartrain.core.trace.run_files import REPORT_FILE, to_jsonable
 from geartrain.reports.bandwidth import bandwidth_figures
 from geartrain.reports.comparison_figures import LineStyles, consensus_figures, scaling_figures, step_breakdown_figure
@@ -138,8 +138,8 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
             ]
         )
 
-    # One worker alone has no messages and no waits to show, and tuning it takes many runs.
-    detailed = [run for run in in_verdict_order(runs, verdicts) if run.setup.strategy != ONE_WORKER] or runs
+    # Tuning takes many runs, whose timelines add nothing to those of the given settings.
+    detailed = [run for run in in_verdict_order(runs, verdicts) if not run.setup.is_trial] or runs
     on_disk = [run for run in detailed if run.out]
     max_intervals = max_intervals_per_timeline(len(detailed))
     return render_template(

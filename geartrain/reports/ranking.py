@@ -16,18 +16,29 @@ from geartrain.reports.entries import (
     best_entry,
     group_runs,
     lr_scale_at_edge,
+    time_per_sample,
+    time_ratio,
     tuning_searches,
 )
 from geartrain.reports.equal_time import (
     LEAD_IN_DEVIATIONS,
     cut_short_before,
+    earliest_stop,
     is_short_of,
     is_tie,
     time_of_slowest,
     time_to_lose,
     time_tolerance,
 )
-from geartrain.reports.one_worker import cut_short_trials, is_tuned
+from geartrain.reports.scaling import (
+    best_trial,
+    improved_entries,
+    scaling_by_step_time,
+    scaling_to_target,
+    summarize_tuning,
+    timed_one_worker,
+)
+from geartrain.reports.tuning import leading_entries, tried_settings
 from geartrain.reports.verdict import (
     Caveat,
     CaveatKind,
@@ -39,11 +50,9 @@ from geartrain.reports.verdict import (
     Outcome,
     OutOfMemory,
     RankingScore,
-    Scaling,
     ScalingKind,
     Scope,
-    Stop,
-    StopCause,
+    TuningSummary,
     Verdict,
 )
 
@@ -74,7 +83,7 @@ def rank_runs(runs: Sequence[RunResult]) -> list[Verdict]:
 
 
 def _rank_group(group: RunGroup) -> Verdict:
-    compared = [run for run in group.runs if run.setup.strategy != ONE_WORKER] or group.runs
+    compared = [run for run in group.runs if not run.setup.is_trial] or group.runs
     searches = tuning_searches(compared)
     entries = [best_entry(search) for search in searches]
     finished = [entry for entry in entries if entry.statistics("step_time")]
@@ -84,7 +93,7 @@ def _rank_group(group: RunGroup) -> Verdict:
     candidates = [entry for entry in finished if entry.workers == workers or entry.runs[0].setup.is_single]
     # With all learning rates and batch sizes. More workers would have been ranked had they reached the target.
     contenders = []
-    for search in tuning_searches(group.runs):
+    for search in tuning_searches([run for run in group.runs if run.setup.is_single or not run.setup.is_trial]):
         contenders += [entry for entry in search if entry.workers >= workers or entry.runs[0].setup.is_single]
 
     setup = group.runs[0].setup
@@ -103,16 +112,21 @@ def _rank_group(group: RunGroup) -> Verdict:
     ranking = decision.ranking
 
     scaling = None
+    tuning: list[TuningSummary] = []
+    tuned: list[Entry] = []
     if setup.has_target:
         trials = [entry for entry in contenders if entry.strategy == ONE_WORKER]
-        one_worker = _best_trial([trial for trial in trials if trial not in entries])
+        one_worker = best_trial([trial for trial in trials if trial not in entries])
         if ranking and workers > 1:
-            scaling = _scaling_to_target(ranking, contenders, trials)
+            leaders = [tried_settings(entry, group.runs) for entry in leading_entries(compared)] if trials else []
+            tuned = improved_entries(leaders, len(ranking[0].runs))
+            tuning = summarize_tuning([trials, *leaders])
+            scaling = scaling_to_target(ranking, contenders, trials, leaders)
     else:
-        one_worker = _timed_one_worker(ranking)
+        one_worker = timed_one_worker(ranking)
         alone = next((entry for entry in candidates if entry.workers == 1), one_worker)
         if alone and ranking and workers > 1:
-            scaling = _scaling_by_step_time(alone, ranking)
+            scaling = scaling_by_step_time(alone, ranking)
     if one_worker and one_worker.runs[0].memory.shortage:
         one_worker = None
     speedup = scaling.speedup if scaling and not scaling.is_bound else None
@@ -159,11 +173,13 @@ def _rank_group(group: RunGroup) -> Verdict:
         faster_with_fewer_workers=decision.faster_with_fewer_workers,
         speedup=speedup,
         scaling=scaling,
+        tuning=tuple(tuning),
         warnings=tuple(dict.fromkeys(warnings)),  # each number of workers repeats those about a strategy
         out_of_memory=tuple(out_of_memory),
         ranking=tuple(ranking),
         entries=tuple(entries),
         one_worker=one_worker,
+        tuned=tuple(tuned),
     )
 
 
@@ -173,155 +189,10 @@ def _score(entry: Entry) -> RankingScore:
         strategy=entry.strategy,
         workers=entry.workers,
         step_time=run.timing.step_time or 0.0,
-        time_per_sample=_time_per_sample(run),
+        time_per_sample=time_per_sample(run),
         time_to_target=entry.statistics("time_to_target"),
         is_upper_bound=entry.meets_target_at_once,
     )
-
-
-def _earliest_stop(entry: Entry) -> Stop:
-    """Return how the shortest of the runs that missed the target ended."""
-    missed = [run for run in entry.runs if run.timing.time_to_target is None]
-    run = min(missed, key=lambda run: run.learning_time)
-    setup = run.setup.replace(seed_varies=False)
-    if run.interrupted:
-        cause = StopCause.INTERRUPTED
-    elif run.error:
-        cause = StopCause.ERROR
-    elif setup.schedule_steps is not None and setup.max_steps >= setup.schedule_steps:
-        cause = StopCause.END_OF_SCHEDULE
-    else:
-        cause = StopCause.STEP_LIMIT
-    return Stop(label=setup.label, cause=cause, seconds=run.learning_time, schedule_steps=setup.schedule_steps)
-
-
-# --- one worker ---
-
-
-def _timed_one_worker(ranking: Sequence[Entry]) -> Entry | None:
-    """Return runs with only the step time of one worker alone, or None if that is missing or among the `ranking`."""
-    if not ranking or any(entry.workers == 1 for entry in ranking):
-        return None
-    reference = next((entry for entry in ranking if entry.runs[0].is_exact), ranking[0])
-    if reference.runs[0].setup.is_own_baseline:  # another strategy's baseline does other work than the best one
-        reference = ranking[0]
-    runs = []
-    for run in reference.runs:
-        if run.baseline is None or run.efficiency is None:
-            return None
-        setup = run.setup.replace(
-            strategy=ONE_WORKER, workers=1, injects_faults=False, samples_per_step=run.setup.baseline_samples
-        )
-        alone = RunResult(setup=setup, steps=run.steps)
-        alone = alone.with_timing(step_time=run.baseline.step_time, compute=run.baseline.step_time)
-        if not run.baseline.fits:
-            alone = alone.with_memory(shortage="out of memory")
-        runs.append(alone)
-    return Entry(tuple(runs))
-
-
-def _scaling_by_step_time(alone: Entry, ranking: Sequence[Entry]) -> Scaling | None:
-    if alone.runs[0].memory.shortage:
-        return Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
-    best = next((entry for entry in ranking if entry.workers > 1), None)
-    if best is None or (alone.strategy != ONE_WORKER and alone not in ranking):
-        return None
-    speedup = _ratio(_time_per_sample(alone.mean_run()), _time_per_sample(best.mean_run()))
-    if is_tie(1.0, speedup, time_tolerance(best.runs[0])):
-        return _no_faster(speedup, is_bound=False)
-    return Scaling(ScalingKind.FASTER, best.strategy, speedup)
-
-
-def _best_trial(trials: Sequence[Entry]) -> Entry | None:
-    finished = [trial for trial in trials if trial.statistics("step_time")]
-    return best_entry(finished) if finished else None
-
-
-def _scaling_to_target(
-    ranking: Sequence[Entry], contenders: Sequence[Entry], trials: Sequence[Entry]
-) -> Scaling | None:
-    """Compare several workers with one. They count as faster only if it was tuned, by `trials` or by a search."""
-    first = ranking[0].runs[0]
-    is_reached = ranking[0].statistics("time_to_target") is not None
-    if first.setup.has_clients:
-        return Scaling(ScalingKind.DATA_OF_CLIENTS) if is_reached else None
-    singles = [entry for entry in contenders if entry.runs[0].setup.is_single and entry.statistics("step_time")]
-    fitting = [entry for entry in singles if not entry.runs[0].memory.shortage]
-    if not fitting and (singles or (first.baseline is not None and not first.baseline.fits)):
-        return Scaling(ScalingKind.ONE_WORKER_OUT_OF_MEMORY)
-
-    scaling = None
-    repeated = [entry for entry in fitting if len(entry.runs) >= len(ranking[0].runs)]
-    if repeated:
-        alone = best_entry(repeated)
-        if alone.statistics("time_to_target"):  # `is_tuned` judges the trials that were cut short
-            contenders = [entry for entry in contenders if entry.strategy != ONE_WORKER]
-        elif not is_reached:
-            return None
-        scaling = _scaling_by_time_to_target(alone, ranking if is_reached else (), contenders)
-    if not is_reached:
-        return scaling if scaling is not None and scaling.speedup is not None else None
-    if scaling is None:
-        return _untuned_scaling(Scaling(ScalingKind.UNKNOWN), trials) if trials else None
-    if scaling.kind is not ScalingKind.FASTER or is_tuned(trials):
-        return scaling
-    if any(entry.runs[0].setup.is_tuned for entry in repeated):
-        return scaling
-    if not trials:
-        return None
-    if scaling.is_bound:  # a lower bound of an upper bound says nothing
-        return _untuned_scaling(Scaling(ScalingKind.UNKNOWN), trials)
-    return _untuned_scaling(replace(scaling, kind=ScalingKind.FASTER_THAN_UNTUNED, is_bound=True), trials)
-
-
-def _untuned_scaling(scaling: Scaling, trials: Sequence[Entry]) -> Scaling:
-    """Add why the `trials` have not found the best setting of one worker."""
-    interrupted = [trial for trial in trials if any(run.interrupted for run in trial.runs)]
-    for trial in [*interrupted, *cut_short_trials(trials)]:
-        if any(run.timing.time_to_target is None for run in trial.runs):
-            stop = _earliest_stop(trial)
-            if stop.cause is not StopCause.STEP_LIMIT:  # the steps of a trial are limited only by the budget
-                return replace(scaling, stop=stop)
-    return replace(scaling, needs_budget=any(trial.succeeded for trial in trials))
-
-
-def _scaling_by_time_to_target(alone: Entry, ranking: Sequence[Entry], contenders: Sequence[Entry]) -> Scaling | None:
-    """Compare one worker with the best of several. Either side is known only between bounds if a run was cut short."""
-    best = next((entry for entry in ranking if entry.workers > 1), None)
-    time = _time_to_target(best).mean if best else math.inf
-    time_alone = _time_to_target(alone).mean if alone.statistics("time_to_target") else math.inf
-    cut = cut_short_before([entry for entry in contenders if entry.workers > 1], time)
-    cut_alone = cut_short_before([entry for entry in contenders if entry.workers == 1], time_alone)
-    least_time = min([time, *(entry.least_time_to_target for entry in cut)])
-    least_time_alone = min([time_alone, *(entry.least_time_to_target for entry in cut_alone)])
-    if math.isinf(least_time) or math.isinf(least_time_alone):  # one side has failed
-        return None
-
-    lowest = _ratio(least_time_alone, time)
-    highest = _ratio(time_alone, least_time)
-    is_bound = bool(cut or cut_alone)
-    tolerance = time_tolerance(alone.runs[0])
-    if best is not None and not is_tie(1.0, lowest, tolerance):
-        return Scaling(ScalingKind.FASTER, best.strategy, lowest, is_bound)
-    if is_tie(1.0, highest, tolerance):
-        return _no_faster(highest, is_bound=is_bound)
-    first_cut = min([*cut, *cut_alone], key=lambda entry: entry.least_time_to_target)
-    if first_cut.strategy != ONE_WORKER:  # the verdict's doubt names it
-        return Scaling(ScalingKind.UNKNOWN)
-    stop = _earliest_stop(first_cut)
-    if stop.cause is StopCause.STEP_LIMIT:
-        return Scaling(ScalingKind.UNKNOWN, needs_budget=True)
-    return Scaling(ScalingKind.UNKNOWN, stop=stop)
-
-
-def _no_faster(speedup: float, *, is_bound: bool) -> Scaling:
-    kind = ScalingKind.EQUAL if is_tie(speedup, 1.0) else ScalingKind.SLOWER
-    return Scaling(kind, speedup=speedup, is_bound=is_bound)
-
-
-def _ratio(seconds: float, other_seconds: float) -> float:
-    """Return the ratio of two times, of which either may be 0."""
-    return max(seconds, 1e-30) / max(other_seconds, 1e-30)
 
 
 # --- ties ---
@@ -380,7 +251,7 @@ def _with_missed_target(
         if entry.may_reach_target_later and any(is_short_of(run, seconds) for run in entry.runs):
             cut_short.append(entry)
     if cut_short:
-        missed = MissedTarget(allowed_time=seconds, stop=_earliest_stop(cut_short[0]))
+        missed = MissedTarget(allowed_time=seconds, stop=earliest_stop(cut_short[0]))
         return replace(decision, outcome="not checked", missed_target=missed, cut_short=cut_short)
 
     schedule_ended = setup.schedule_steps is not None and setup.given_steps >= setup.schedule_steps
@@ -418,7 +289,7 @@ def _rank_by_time_to_target(
     cut_short = cut_short_before(others, time_to_lose(best, beyond_spread=False))
     if cut_short:
         first_cut = min(cut_short, key=lambda entry: entry.least_time_to_target)
-        decision = _RankingDecision("not checked", Doubt(DoubtKind.STOPPED_RUN_MAY_WIN, stop=_earliest_stop(first_cut)))
+        decision = _RankingDecision("not checked", Doubt(DoubtKind.STOPPED_RUN_MAY_WIN, stop=earliest_stop(first_cut)))
     faster = None if overall[0] is best else _score(overall[0])
     return replace(decision, ranking=ranking, cut_short=cut_short, faster_with_fewer_workers=faster)
 
@@ -476,7 +347,7 @@ def _doubt_about_lead(best: Entry, other: Entry, unfinished_searches: Collection
 def _doubt_about_stopped_baseline(best: Entry, other: Entry) -> Doubt:
     if _leads_with_every_seed(best, other):  # more steps could only make the baseline's times longer
         return Doubt(DoubtKind.WITHIN_SEED_SPREAD, other.strategy)
-    return Doubt(DoubtKind.STOPPED_RUN_MAY_TIE, stop=_earliest_stop(other))
+    return Doubt(DoubtKind.STOPPED_RUN_MAY_TIE, stop=earliest_stop(other))
 
 
 def _time_of_next_synchronization(run: RunResult) -> float:
@@ -540,19 +411,14 @@ def _leads_with_every_seed(best: Entry, other: Entry) -> bool:
 # --- by step time ---
 
 
-def _time_per_sample(run: RunResult) -> float:
-    """Return the seconds per sample. They order runs as the step time does, and also those with different batches."""
-    return (run.timing.step_time or 0.0) / max(run.samples_per_timed_step, 1)
-
-
 def _has_equal_steps(best: RunResult, other: RunResult) -> bool:
-    return is_tie(_time_per_sample(best), _time_per_sample(other), time_tolerance(best))
+    return is_tie(time_per_sample(best), time_per_sample(other), time_tolerance(best))
 
 
 def _has_faster_steps(best: Entry, other: Entry) -> bool:
     """Return whether `best` needs less time per sample than `other`, by more than the seeds' spread explains."""
-    times = [_time_per_sample(run) for run in best.runs]
-    other_times = [_time_per_sample(run) for run in other.runs]
+    times = [time_per_sample(run) for run in best.runs]
+    other_times = [time_per_sample(run) for run in other.runs]
     return _leads_beyond_spread(times, other_times)
 
 
@@ -601,7 +467,7 @@ def _rank_by_step_time(candidates: Sequence[Entry], finished: Sequence[Entry]) -
     untimed = tuple(entry.strategy for entry in candidates if entry not in timed)
     if not timed:
         return _RankingDecision("not checked", Doubt(DoubtKind.NO_RUN_TIMED), untimed=untimed)
-    ranking = sorted(timed, key=lambda entry: _time_per_sample(entry.mean_run()))
+    ranking = sorted(timed, key=lambda entry: time_per_sample(entry.mean_run()))
     fastest, *others = (entry.mean_run() for entry in ranking)
     tied = tuple(run.setup.strategy for run in others if _has_equal_steps(fastest, run))
     beaten = ranking[1 + len(tied) :]
@@ -632,7 +498,7 @@ def _faster_with_fewer_workers(best: Entry, entries: Sequence[Entry]) -> Ranking
         run = entry.mean_run()
         if run.timing.step_time and run.covers_period and not run.memory.shortage:
             usable.append(entry)
-    fastest = min(usable, key=lambda entry: _time_per_sample(entry.mean_run()), default=best)
+    fastest = min(usable, key=lambda entry: time_per_sample(entry.mean_run()), default=best)
     if _has_equal_steps(fastest.mean_run(), best.mean_run()):
         return None
     return _score(fastest)
@@ -640,7 +506,7 @@ def _faster_with_fewer_workers(best: Entry, entries: Sequence[Entry]) -> Ranking
 
 def _lead(fast: RunResult, slow: RunResult) -> Lead:
     cause, value, baseline_value = _largest_difference(fast, slow)
-    speedup = _ratio(_time_per_sample(slow), _time_per_sample(fast))
+    speedup = time_ratio(time_per_sample(slow), time_per_sample(fast))
     return Lead(baseline=slow.setup.strategy, speedup=speedup, cause=cause, value=value, baseline_value=baseline_value)
 
 
@@ -708,7 +574,7 @@ def _entry_warnings(entry: Entry, search: Sequence[Entry]) -> list[Caveat]:
     if entry.statistics("time_to_target"):
         cut_short = cut_short_before(search, _time_to_target(entry).mean)
         if cut_short:
-            warnings.append(Caveat(CaveatKind.SETTING_CUT_SHORT, strategy, stop=_earliest_stop(cut_short[0])))
+            warnings.append(Caveat(CaveatKind.SETTING_CUT_SHORT, strategy, stop=earliest_stop(cut_short[0])))
     is_chosen_by_metric = run.setup.target_metric is None and run.timing.time_to_target is None
     if is_chosen_by_metric and _maximized_metric_rises_with_loss(search):
         warnings.append(Caveat(CaveatKind.METRIC_RISES_WITH_LOSS, strategy, metric=run.quality.metric_name))

@@ -19,7 +19,7 @@ def ranking_figure(verdict: Verdict) -> FigureView | None:
     if not verdict.ranking:
         return None
     by_target = verdict.scope.basis == "time to target"
-    entries = list(verdict.ranking[:MAX_RANKING_BARS])
+    entries = [*verdict.ranking[:MAX_RANKING_BARS], *(verdict.tuned if by_target else ())]
     alone = verdict.one_worker
     if alone and (not by_target or alone.statistics("time_to_target")):
         entries.append(alone)
@@ -36,6 +36,8 @@ def ranking_figure(verdict: Verdict) -> FigureView | None:
 
     if any(len(entry.runs) > 1 for entry in verdict.ranking):
         caption += " Bars are means over the seeds."
+    if verdict.tuned and by_target:
+        caption += " The strategies are ranked as given, and compared with one worker at their best settings."
     if len(verdict.ranking) > MAX_RANKING_BARS:
         caption += f" {len(verdict.ranking) - MAX_RANKING_BARS} more runs are in the table."
     if alone and alone is not entries[-1]:

@@ -174,6 +174,7 @@ class ScalingKind(StrEnum):
     SLOWER = auto()
     UNKNOWN = auto()
     FASTER_THAN_UNTUNED = auto()  # a better setting of one worker may yet be as fast
+    UNTUNED_IS_NO_FASTER = auto()  # a better setting of a strategy may yet be faster
     ONE_WORKER_OUT_OF_MEMORY = auto()
     DATA_OF_CLIENTS = auto()  # they cannot hand it to one worker
 
@@ -184,12 +185,13 @@ class Scaling:
 
     Attributes:
         strategy: The best distributed strategy, if it is faster.
-        speedup: One worker's time divided by the best distributed time. To a target, that is its time at the best
+        speedup: One worker's time divided by the best distributed time. To a target, both are those at the best
             batch size and learning rate that were tried.
-        is_bound: Whether a run or the tuning was cut short. `speedup` is then a lower bound if the kind is `FASTER`,
-            and otherwise an upper bound.
-        stop: The run of one worker, if the answer is open because that was cut short.
-        needs_budget: Whether the answer is open because the tuning of one worker ended early.
+        is_bound: Whether a run or the tuning was cut short. `speedup` is then a lower bound if the kind is `FASTER` or
+            `UNTUNED_IS_NO_FASTER`, and otherwise an upper bound.
+        stop: The trial, if the answer is open because that was cut short.
+        needs_budget: Whether the answer is open because the budget has ended a tuning.
+        untuned: The strategy whose tuning leaves the answer open, if it is not that of one worker.
     """
 
     kind: ScalingKind
@@ -198,6 +200,21 @@ class Scaling:
     is_bound: bool = False
     stop: Stop | None = None
     needs_budget: bool = False
+    untuned: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TuningSummary:
+    """How far a comparison has tuned a strategy, or one worker alone.
+
+    Attributes:
+        num_settings: The pairs of batch size and learning rate that were tried, including the given ones.
+        is_complete: Whether the best one has beaten a lower and a higher value of both.
+    """
+
+    strategy: str
+    num_settings: int
+    is_complete: bool
 
 
 class CaveatKind(StrEnum):
@@ -267,12 +284,15 @@ class Verdict:
         speedup: How many times as fast as one worker the best distributed strategy is. None if one worker did not run
             or does not fit in memory, or if the runs give only a bound.
         scaling: The comparison with one worker. By step time, clients get it only if they are faster.
+        tuning: What was tuned for that comparison: one worker, and then the leading strategies.
         warnings: What a reader must know before acting on the answer.
         out_of_memory: The simulated runs that would not fit in memory.
         ranking: The runs of each strategy in `scope.ranked`, at its best learning rate and batch size.
         entries: The same for all strategies and numbers of workers, in the order in which they ran.
         one_worker: One worker alone: with a target, trained at its best setting, and otherwise only timed. None if it
             did not run, does not fit or is among the `entries`.
+        tuned: The best trial of each strategy that tuning has made faster, the fastest first. These count against
+            one worker, but not in the ranking, where all strategies have the given settings.
     """
 
     outcome: Outcome
@@ -287,25 +307,34 @@ class Verdict:
     faster_with_fewer_workers: RankingScore | None
     speedup: float | None
     scaling: Scaling | None
+    tuning: tuple[TuningSummary, ...]
     warnings: tuple[Caveat, ...]
     out_of_memory: tuple[OutOfMemory, ...]
     ranking: tuple[Entry, ...] = field(compare=False, repr=False)
     entries: tuple[Entry, ...] = field(compare=False, repr=False)
     one_worker: Entry | None = field(compare=False, repr=False)
+    tuned: tuple[Entry, ...] = field(compare=False, repr=False)
 
     @property
     def beats_one_worker(self) -> bool | None:
         """Whether the best distributed strategy is clearly faster than one worker. None if the runs cannot tell."""
-        if self.scaling is None or self.scaling.speedup is None or self.scaling.kind is ScalingKind.FASTER_THAN_UNTUNED:
+        open_kinds = (ScalingKind.FASTER_THAN_UNTUNED, ScalingKind.UNTUNED_IS_NO_FASTER)
+        if self.scaling is None or self.scaling.speedup is None or self.scaling.kind in open_kinds:
             return None
         return self.scaling.kind is ScalingKind.FASTER
 
     @property
+    def trails_one_worker(self) -> bool:
+        """Whether one worker was at least as fast as all others at the settings that were tried."""
+        is_open = self.scaling is not None and self.scaling.kind is ScalingKind.UNTUNED_IS_NO_FASTER
+        return is_open or self.beats_one_worker is False
+
+    @property
     def trained_entries(self) -> tuple[Entry, ...]:
-        """The `entries`, followed by `one_worker` if it was trained. Figures draw these."""
+        """The `entries`, followed by the `tuned` ones and by `one_worker` if it was trained. Figures draw these."""
         if self.one_worker is None or not self.one_worker.runs[0].setup.has_target:
-            return self.entries
-        return (*self.entries, self.one_worker)
+            return (*self.entries, *self.tuned)
+        return (*self.entries, *self.tuned, self.one_worker)
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as plain values, without the runs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from geartrain.common.number_format import format_number, format_workers
@@ -9,6 +10,9 @@ from geartrain.common.options import Option
 from geartrain.common.table_format import format_table_time
 from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.common.units import format_size, format_time
+from geartrain.core.results.run_result import TUNED_SUFFIX
+from geartrain.reports.entries import Entry
+from geartrain.reports.equal_time import is_tie
 from geartrain.reports.verdict import (
     Caveat,
     CaveatKind,
@@ -52,6 +56,8 @@ def render_verdict(verdict: Verdict) -> VerdictText:
     """Return the verdict as text. A missed target, or workers that are no faster than one, come before the ranking."""
     sentences = [*_main_sentences(verdict), *_explanations(verdict)]
     headline, *reasons = [expand_plural_markers(f"{sentence}.") for sentence in sentences]
+    if tuning := describe_tuning([verdict]):
+        reasons.append(tuning)
     warnings = [expand_plural_markers(_describe_caveat(caveat)) for caveat in verdict.warnings]
     out_of_memory = [expand_plural_markers(f"{item.run}: {item.shortage}") for item in verdict.out_of_memory]
     return VerdictText(
@@ -59,6 +65,31 @@ def render_verdict(verdict: Verdict) -> VerdictText:
         reasons=tuple(reasons),
         warnings=tuple(dict.fromkeys(warnings)),  # different times may be rounded to the same text
         out_of_memory=tuple(out_of_memory),
+    )
+
+
+def describe_tuning(verdicts: Sequence[Verdict]) -> str:
+    """Return a sentence on whose batch size and learning rate were tuned, or nothing if nobody's were."""
+    summaries = [summary for verdict in verdicts for summary in verdict.tuning if summary.num_settings > 1]
+    counts = {summary.strategy: summary.num_settings for summary in summaries}
+    if not counts:
+        return ""
+    tuned = ", ".join(f"{strategy} ({count} settings)" for strategy, count in counts.items())
+    text = f"Batch size and learning rate were tuned for {tuned}."
+    entries = [entry for verdict in verdicts for entry in verdict.entries]
+    others = dict.fromkeys(entry.strategy for entry in entries if entry.strategy not in counts)
+    if others and not any(entry.runs[0].setup.batch_varies or entry.lr_scale for entry in entries):
+        text += f" Not tuned: {', '.join(others)}."
+    return text
+
+
+def _describe_tuned(entry: Entry) -> str:
+    time = entry.statistics("time_to_target")
+    assert time is not None, "only a trial that reaches the target is an improvement"
+    rate = "the same" if entry.lr_scale == 1 else f"{entry.lr_scale:g} times the"
+    return (
+        f"With a batch of {entry.batch} and {rate} learning rate, {entry.strategy.removesuffix(TUNED_SUFFIX)} reaches "
+        f"the target {'within' if entry.meets_target_at_once else 'in'} {time.format(format_time)}"
     )
 
 
@@ -72,16 +103,25 @@ def _main_sentences(verdict: Verdict) -> list[str]:
     suffix = f" ({', '.join(setting)})" if setting else ""
 
     sentences = [_describe_ranking(verdict) + suffix]
+    if verdict.tuned:
+        sentences = [_as_given(sentences[0], scope), _describe_tuned(verdict.tuned[0])]
     if verdict.scaling is not None:
         has_target = scope.basis == "time to target" or verdict.missed_target is not None
         scaling = _describe_scaling(verdict.scaling, scope, has_target)
-        if verdict.beats_one_worker is False:
+        if verdict.trails_one_worker:
             sentences.insert(0, f"{scaling} ({scope.title})" if scope.title else scaling)
         else:
             sentences.append(scaling)
     if verdict.missed_target is not None:
-        sentences.insert(0, _describe_missed_target(verdict.missed_target) + suffix)
+        missed = _describe_missed_target(verdict.missed_target) + suffix
+        sentences.insert(0, _as_given(missed, scope) if verdict.tuned else missed)
     return sentences
+
+
+def _as_given(sentence: str, scope: Scope) -> str:
+    """Limit a sentence to the user's settings, because tuning has found better ones."""
+    first = sentence[0] if sentence.startswith(scope.ranked) else sentence[0].lower()
+    return f"As given, {first}{sentence[1:]}"
 
 
 def _explanations(verdict: Verdict) -> list[str]:
@@ -111,7 +151,7 @@ def _describe_ranking(verdict: Verdict) -> str:
     if leader is None:
         assert verdict.doubt is not None, "an empty ranking has a reason"
         return _describe_doubt(verdict.doubt)
-    wins = "is the best strategy" if verdict.beats_one_worker is False else "wins"
+    wins = "is the best strategy" if verdict.trails_one_worker else "wins"
 
     if verdict.scope.basis == "time to target":
         reaches = f"reaches the target {_describe_time_to_target(leader)}"
@@ -234,8 +274,17 @@ def _describe_scaling(scaling: Scaling, scope: Scope, has_target: bool) -> str:
     reason = ""
     if scaling.stop is not None:
         reason = f": {_describe_stop(scaling.stop, _MAY_BE_FASTER)}"
+    elif scaling.untuned is not None:
+        conjunction = ", but" if scaling.kind is ScalingKind.UNTUNED_IS_NO_FASTER else ":"
+        reason = f"{conjunction} {scaling.untuned} is not fully tuned; raise {Option('one_worker_budget')}"
     elif scaling.needs_budget:
         reason = f", whose batch size and learning rate are not fully tuned; raise {Option('one_worker_budget')}"
+    if scaling.kind is ScalingKind.UNTUNED_IS_NO_FASTER:
+        lead = "at least as fast as"
+        if scaling.speedup is not None:
+            ratio = "about" if is_tie(scaling.speedup, 1.0) else f"{format_number(1 / scaling.speedup, 2)} times"
+            lead = f"{ratio} as fast as"
+        return f"So far, one worker is {lead} {scope.workers} workers{reason}"
     if scaling.speedup is None:
         return f"It is not known whether {scope.workers} workers are faster than one{reason}"
     if scaling.kind is ScalingKind.FASTER_THAN_UNTUNED:
@@ -244,7 +293,7 @@ def _describe_scaling(scaling: Scaling, scope: Scope, has_target: bool) -> str:
     bound = "at least " if scaling.is_bound else ""
     as_fast = "as fast" if has_target else "as fast per step"
     if scaling.kind is ScalingKind.FASTER:
-        baseline = "one worker at its best batch size" if has_target else "one worker"
+        baseline = "one worker at its best setting" if has_target else "one worker"
         return f"{scaling.strategy} is {bound}{format_number(scaling.speedup, 2)} times {as_fast} as {baseline}"
     ratio = "about" if scaling.kind is ScalingKind.EQUAL else f"{format_number(1 / scaling.speedup, 2)} times"
     return f"{scope.workers} workers are no faster than one, which is {bound}{ratio} {as_fast}"

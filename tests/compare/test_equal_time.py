@@ -91,7 +91,7 @@ def test_run_that_a_bound_cuts_short_leaves_the_verdict_open(needs, schedule_ste
 
 def test_run_that_was_cut_short_after_one_workers_time_cannot_make_workers_faster():
     (verdict,) = race({EXACT: 10, ALONE: 10}, schedule_steps=50, one_worker_budget=1).verdicts
-    assert (verdict.outcome, verdict.beats_one_worker, verdict.speedup) == ("not checked", False, None)
+    assert (verdict.outcome, verdict.trails_one_worker, verdict.speedup) == ("not checked", True, None)
 
 
 def test_steps_after_the_end_of_the_schedule_do_not_count():

@@ -103,7 +103,7 @@ def test_resuming_with_a_larger_budget_continues_the_tuning(tmp_path):
     engine = ModelEngine()
     resumed = race(engine, out=tmp_path, resume=True)
     assert resumed.verdicts[0].speedup == pytest.approx(2)
-    assert {workers for workers, _ in engine.calls} == {1}
+    assert engine.calls and all(run.from_cache for run in resumed.results)
     assert rank_runs(read_runs([tmp_path])) == resumed.verdicts
 
 
@@ -143,7 +143,7 @@ def test_one_worker_that_misses_the_target_gets_the_time_of_all_workers():
 
 
 def test_one_worker_may_reach_a_target_that_the_cluster_misses():
-    (verdict,) = race(step_time=4, steps=30).verdicts
+    (verdict,) = race(step_time=4, steps=30, one_worker_budget=30).verdicts
     assert verdict.missed_target is not None and verdict.beats_one_worker is False
 
 
@@ -187,7 +187,7 @@ def test_large_batch_does_not_pass_for_a_speedup_and_every_figure_has_one_worker
     comparison = compare("ddp", workers=4, batch=512, out=tmp_path / "out", **options)
     (verdict,) = comparison.verdicts
     alone = verdict.one_worker
-    assert alone.batch <= 32 and verdict.beats_one_worker is False
+    assert alone.batch <= 32 and alone.least_time_to_target < verdict.leader.time_to_target.mean
 
     repeated = compare("single", make_task(lr=0.1 * alone.lr_scale), workers=1, batch=alone.batch, **options)
     assert repeated.best_entries[0].least_time_to_target == pytest.approx(alone.least_time_to_target, rel=1e-3)

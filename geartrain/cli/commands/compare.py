@@ -131,8 +131,8 @@ def compare(
         float,
         typer.Option(
             metavar="X",
-            help="With a target, spend up to X times the cost of the other runs on tuning one worker; 0: skip it, and "
-            "report no speedup.",
+            help="With a target, spend up to X times the cost of the compared runs on tuning one worker, and about as "
+            "much on the leading strategies; 0: skip both, and report no speedup.",
         ),
     ] = 1,
     plot: Annotated[

@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 ONE_WORKER = "one worker"
 """The strategy name of the single-worker baseline that a comparison adds."""
 
+TUNED_SUFFIX = " (tuned)"
+"""Follows the name of a strategy in the runs with which a comparison tunes it."""
+
 _MAX_SHOWN_FAULTS = 2
 
 
@@ -125,6 +128,11 @@ class RunSetup(FieldGroup):
     def is_single(self) -> bool:
         """Whether the strategy is `single` or `ONE_WORKER`, which are compared with any number of workers."""
         return self.strategy.partition(":")[0] in ("single", ONE_WORKER)
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether a comparison has added the run to tune one worker or a strategy. Such runs are not ranked."""
+        return self.strategy == ONE_WORKER or self.strategy.endswith(TUNED_SUFFIX)
 
     @property
     def label(self) -> str:

@@ -36,7 +36,7 @@ class RunOptions(TrainingOptions):
         keep_model: Collect the model at the end, and save it if there is a folder.
         seed_varies: Whether a comparison repeats the run with other seeds.
         batch_varies, is_tuned, given_steps, schedule_steps: See `RunSetup`.
-        is_one_worker: Whether a comparison has added the run to see if more workers are faster; see `ONE_WORKER`.
+        is_trial: Whether a comparison has added the run to tune one worker or a strategy.
         count_evaluation, target_loss, target_metric: The options of a comparison that have these names.
     """
 
@@ -54,7 +54,7 @@ class RunOptions(TrainingOptions):
     is_tuned: bool = False
     given_steps: int | None = None
     schedule_steps: int | None = None
-    is_one_worker: bool = False
+    is_trial: bool = False
     count_evaluation: bool = False
     target_loss: float | None = None
     target_metric: float | None = None
