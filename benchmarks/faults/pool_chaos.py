@@ -90,7 +90,7 @@ class JobOutcome:
             problems.append(f"the job took {self.steps} steps for {len(self.counts)} samples")
         if repeated := sum(count not in (0, 1) for count in self.counts):
             problems.append(f"{repeated} samples were trained more than once")
-        if self.missing != self.reported:
+        if self.missing or self.reported:
             problems.append(f"{self.missing} samples are missing, and the job reports {self.reported} as dropped")
         if self.warned not in (None, self.reported):
             problems.append(f"the job has warned of {self.warned} dropped samples, but reports {self.reported}")

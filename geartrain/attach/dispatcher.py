@@ -75,6 +75,9 @@ class LoopObserver:
     def on_loss(self, loss: Tensor) -> None:
         """Called before the backward pass of `loss`."""
 
+    def before_gradients(self) -> None:
+        """Called in each backward pass, before the strategy sees any of its gradients."""
+
     def on_clip(self, limit: str) -> None:
         """Called with a description of a limit at which the loop clips, such as "norm 1"."""
 
@@ -143,6 +146,7 @@ class HookDispatcher:
         self._stepped_optimizers: set[Optimizer] = set()  # in that step
         self.assigned_weight: float | None = None
         self.has_stepped = False
+        self._is_in_body = False  # of an iteration that the job has begun
         self.stopwatch = ctx.stopwatch()
 
         self._has_trained = False  # whether the loop has ever computed gradients
@@ -221,6 +225,11 @@ class HookDispatcher:
         return self.backward.num_passes > 0
 
     @property
+    def can_void_step(self) -> bool:
+        """Whether the running exchange precedes all updates of its step, so that `discard_step` may follow."""
+        return self._is_in_body and self.phase is Phase.SYNCING and not (self.has_stepped or self.step_hooks.owns_step)
+
+    @property
     def has_user_batch_weight(self) -> bool:
         """Whether `attach` has got a `batch_weight`."""
         return isinstance(self._loop.batch_weight, ValidatedBatchWeight)
@@ -247,6 +256,8 @@ class HookDispatcher:
             self.phase = Phase.BACKWARD
         self._has_trained = True
         self.scaling.follow_scale(self.step_hooks, self.loaded_weights)
+        for observer in self._observers:
+            observer.before_gradients()
 
     def on_gradient(self, parameter: nn.Parameter, *, last: bool) -> None:
         if not self.scaling.unscales_gradients:
@@ -450,6 +461,7 @@ class HookDispatcher:
     def begin_iteration(self, *, is_timed: bool) -> None:
         """Call before the loop loads the data of a step."""
         self.guard.begin_iteration()
+        self._is_in_body = True
         self.has_stepped = False
         self.stopwatch = self._ctx.stopwatch(self._parameters[0].device)
         if is_timed:
@@ -498,8 +510,19 @@ class HookDispatcher:
         self.scaling.set_overflow(False)
         self._return_to_loop()
 
+    def discard_step(self) -> None:
+        """Forget a step whose gradients were exchanged and not applied, because the loop computes it again."""
+        if self.look_ahead is not None:
+            self.look_ahead.end_step_without_update()
+            self.look_ahead.hooks.expect_pause()  # the job has planned its next steps without a round in flight
+        self._num_step_syncs = 0
+        self.scaling.set_overflow(False)
+        self.phase = Phase.BETWEEN_STEPS
+        self.restart_timer()
+
     def end_iteration(self) -> None:
         """Complete what the loop has left open in this step."""
+        self._is_in_body = False
         self.stopwatch.cancel()
         if self.has_unsynced_gradients:  # the loop carries gradients into a step whose weights may differ
             self._sync_gradients()

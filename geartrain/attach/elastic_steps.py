@@ -21,11 +21,12 @@ from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
 from geartrain.attach.elastic.signals import StopSignals
+from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.pool_script import end_training
-from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
-from geartrain.core.elastic import Work
+from geartrain.core.elastic import Assignment, Work
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
 from geartrain.elastic.record_shares import may_divide_microbatches, min_divided_share, would_gain_without_counting
 
@@ -58,11 +59,12 @@ class ElasticSteps:
             raise unsupported_strategy_error(strategy)
         self._recipe = LoopRecipe(progress, strategy)
         self._main_script = MainScript(self._node, progress)
-        self._loop = ScriptLoop(self._node, progress)
+        self._loop = ScriptLoop(self._node, progress, on_void_step=self._void_step)
         self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
         self.metrics = self._loop.metrics
         self.total_local_samples = 0
         self._saved_node_state: dict[str, Any] = {}
+        self._whole_step = progress.whole_batch()  # the open step as one share, divided as the members' shares are
         self._has_begun = False
         self._has_joined = False
         self._has_reported_shortfall = False
@@ -145,7 +147,32 @@ class ElasticSteps:
         self.total_local_samples = sum(member.local_samples or 0 for member in members)
         self._report_shortfall(members, progress.plan.batch)
         self._suggest_ends_step(self._node.record)
-        return self._share(self._node.record, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
+        return self._take(assignment)
+
+    def _take(self, assignment: Assignment) -> BatchShare:
+        record = self._node.record
+        assert record is not None, "this node has been a member"
+        self._whole_step = self._share(record, range(self._progress.plan.batch or 0), is_whole=assignment.is_whole)
+        return self._share(record, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
+
+    def _void_step(self) -> None:
+        """Let the script finish this iteration without effect, and then give it the same step with a new share."""
+        step = self._progress.open_step
+        if step is None:
+            return
+
+        def renew_share() -> bool:
+            self._dispatcher.discard_step()
+            step.share = self._take(self._node.repeat_step())
+            step.work = StepWork()
+            return True
+
+        VoidIteration(self._progress, renew_share)
+
+    def make_up_lost_shares(self, load: Callable[[PastShare], tuple[StepWork, Any]]) -> Iterator[Any]:
+        for item in self._loop.owed.compute(load):
+            yield item
+            self._dispatcher.restart_timer()
 
     def _share(self, record: JobRecord, positions: range, *, is_whole: bool) -> BatchShare:
         whole = self._progress.whole_batch(self.total_local_samples)
@@ -197,6 +224,8 @@ class ElasticSteps:
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         self._loop.count_work(work, replaced)
+        if self._node.is_main:
+            self._loop.owed.remember(PastShare(number=self._node.step, share=self._whole_step, batches=work.batches))
 
     def count_loss(self, loss: Tensor) -> None:
         if self._has_begun:
@@ -230,7 +259,10 @@ class ElasticSteps:
 
     def state_dict(self) -> dict[str, Any]:
         node_state = self._node.state_dict() if self._has_begun else {}
-        return {**self._loop.own_state_dict(), "recipe_changes": self._recipe.changes(), "node": node_state}
+        state = {**self._loop.own_state_dict(), "recipe_changes": self._recipe.changes(), "node": node_state}
+        if lost_shares := self._loop.owed.state_list():
+            state["lost_shares"] = lost_shares
+        return state
 
     def note_checkpoint(self, step: int) -> None:
         self._node.note_checkpoint(step)
@@ -242,6 +274,8 @@ class ElasticSteps:
         self._progress.schedules.set_live(False)
         self._recipe.load_changes(state.get("recipe_changes", {}))
         self._saved_node_state = state.get("node", {})
+        if self._node.is_main:
+            self._loop.owed.load_state_list(state.get("lost_shares", []))
 
     # --- the end ---
 
@@ -260,6 +294,7 @@ class ElasticSteps:
         self._begin()
         progress.stop()
         self._node.finish(self._finish_strategy, averages_buffers=self._load_final_model is None)
+        self._loop.owed.report_rest()
         progress.move_to(self._node.step)
         if self._node.final_step is None:
             self._report_leaving(progress.step)

@@ -9,7 +9,6 @@ and it is computed again on the whole batch. If neither that nor keeping it give
 
 from __future__ import annotations
 
-import copy
 import enum
 import gc
 from collections.abc import Callable, Iterator
@@ -57,7 +56,6 @@ class Fallback(Shield):
         self._frozen = {name: each for name, each in self._model.named_parameters() if not each.requires_grad}
         self._fate: _Fate | None = None  # from the error until `settle`
         self._updated_step: OpenStep | None = None
-        self._extra_state: list[Any] = []  # from before a void step
 
     def check(self) -> None:
         node = self._driver.ctx.elastic
@@ -142,8 +140,7 @@ class Fallback(Shield):
     def _set_fate(self, fate: _Fate) -> None:
         self._fate = fate
         if fate is _Fate.VOID:
-            self._progress.schedules.hold()
-            self._extra_state = copy.deepcopy([item.state_dict() for item in self._progress.extra_state])
+            self._progress.hold_attached_state()
             return
         for parameter in self._trained:
             if not parameter.requires_grad:  # the exchange has given it zeros, with which its weight would decay
@@ -211,7 +208,4 @@ class Fallback(Shield):
     def _undo_step(self) -> None:
         for parameter in self._parameters():
             parameter.grad = None
-        self._progress.schedules.release()
-        for item, state in zip(self._progress.extra_state, self._extra_state, strict=True):
-            item.load_state_dict(state)
-        self._extra_state = []
+        self._progress.restore_attached_state()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.work_split import BatchShare
-from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.common.errors import RunError
 from geartrain.pool.environment import is_started_by_pool
 
@@ -95,6 +95,9 @@ class FixedSteps:
 
     def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
         return step.share
+
+    def make_up_lost_shares(self, load: Callable[[PastShare], Any]) -> Iterator[Any]:
+        return iter(())
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         return

@@ -33,6 +33,9 @@ from geartrain.core.hooks import LooksAhead
 from geartrain.core.optim.group_options import adapt_option
 from geartrain.core.optim.provisional_step import GroupOptions, earlier_options, group_options
 
+_SPIKE_FACTOR = 3
+"""A loop that skips its update after it has seen a mean this much larger than its own step's has skipped that one."""
+
 # The modules' hooks are plain functions that look their loop up here, so a copy of the model takes none of it along.
 _LOOPS: WeakKeyDictionary[nn.Module, LookAheadLoop] = WeakKeyDictionary()
 
@@ -55,6 +58,9 @@ class LookAheadLoop:
         self._awaits_backward = False
         self._gradient_norms: dict[Optimizer, Tensor] = {}  # for those that have yet to step
         self._changes: list[SupportsFloat] = []  # whether they were found changed, in this step
+        self._earlier_mean: list[Tensor | None] = []  # `.grad` until the update, if that is the previous step's mean
+        self._earlier_norms: list[Tensor] = []  # of that mean, as it has arrived
+        self._earlier_scale = 1.0
         self._options = ExitStack()
         self._computed_here: StepSettings | None = None  # as opposed to restored from a checkpoint
         self._norms_before_load: Tensor | None = None
@@ -148,6 +154,9 @@ class LookAheadLoop:
         self.hooks.gradient_scale = gradient_scale
         if self.hooks.in_flight is not None and not self.skips_update:
             self._remember_gradients(self.hooks.optimizers)
+            self._earlier_mean = [parameter.grad for parameter in self.hooks.parameters]
+            self._earlier_norms = list(self._gradient_norms.values())
+            self._earlier_scale = gradient_scale
 
     @property
     def skips_update(self) -> bool:
@@ -268,22 +277,40 @@ class LookAheadLoop:
         if due is None:
             optimizer.zero_grad(set_to_none=True)
         else:
+            self.hooks.drop_unused(optimizer)
             options = due.options[self.hooks.optimizers.index(optimizer)]
             self._options.enter_context(earlier_options(optimizer, options))
 
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
         """Call after an optimizer has stepped, or a gradient scaler has skipped its step."""
         self._options.close()
+        self._earlier_mean = []
         self._gradient_norms.pop(optimizer, None)
         if self.hooks.current is not None:
             self.hooks.current.options[self.hooks.optimizers.index(optimizer)] = group_options(optimizer)
 
     def end_step_without_update(self) -> None:
-        """Call instead of `StepHooks.after_step` if the loop has looked at its gradients, and has not stepped."""
-        for optimizer in self.hooks.optimizers:
+        """Call instead of `StepHooks.after_step` if the loop has looked at its gradients, and has not stepped.
+
+        The loop means to drop this step, but has dropped the previous one's mean. Unless that was the reason, as with a
+        limit on the gradient's norm, the two change places.
+        """
+        hooks = self.hooks
+        is_delayed = hooks.current is not None and hooks.in_flight is hooks.current
+        due = hooks.due
+        earlier_mean = self._earlier_mean
+        for optimizer in hooks.optimizers:
             self.after_optimizer_step(optimizer)
         self._stop_if_gradients_changed()
-        self.hooks.after_step()
+        hooks.after_step()
+        if not is_delayed:
+            return
+        if due is None or not earlier_mean:
+            hooks.discard_last_mean()
+            return
+        earlier_norm = math.hypot(*(float(norms.norm()) for norms in self._earlier_norms)) / self._earlier_scale
+        if earlier_norm <= _SPIKE_FACTOR * hooks.last_mean_norm():
+            hooks.replace_last_mean(due, earlier_mean, hooks.gradient_scale)
 
     def end_step(self, *, is_auto: bool) -> None:
         """Call before `StepHooks.after_step`, with whether `auto` has chosen to look ahead, and not the user.

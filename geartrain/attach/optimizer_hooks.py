@@ -98,7 +98,7 @@ class OptimizerHooks:
                 self._listener.begin_update(optimizer, has_closure=closure is not None)
                 prepared = self._listener.prepare_update(optimizer, closure)
         self._step_frame = _caller_frame()
-        prepared = shield.before_update(optimizer, prepared)
+        prepared = self._listener.shield.before_update(optimizer, prepared)  # the exchange may have made the step void
         if prepared is closure:
             return None
         if is_positional:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -24,6 +25,7 @@ class StepWork:
 
     Attributes:
         microbatches: Empty if the worker loads its own batches.
+        batches: The step's global batches, if a sharded loader has read them.
         is_whole: Whether they are whole batches of the loader, on all workers.
         num_job_samples: The size of the whole step, on all workers.
         checksum: That of the global batch, if all workers read the same one.
@@ -31,6 +33,7 @@ class StepWork:
     """
 
     microbatches: Sequence[Microbatch] = ()
+    batches: Sequence[Sequence[Any]] = ()
     is_whole: bool = False
     num_job_samples: int = 0
     checksum: int | None = None
@@ -46,6 +49,15 @@ class StepWork:
     def num_samples(self) -> int:
         """The samples that count for this worker."""
         return sum(microbatch.num_counted for microbatch in self.microbatches)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PastShare:
+    """A share of an earlier step. See `OpenStep` and `StepWork` for the attributes."""
+
+    number: int
+    share: BatchShare
+    batches: Sequence[Sequence[Any]]
 
 
 @dataclass(eq=False)
@@ -92,6 +104,7 @@ class Progress:
         self.has_ended = False
         self.is_range_exhausted = False
         self.has_resumed_in_epoch = False
+        self._held_state: list[Any] = []
         self._completed_steps = 0
         self._counted_steps = 0  # those of the dispatcher that `_completed_steps` includes
         # It fails on a single sample.
@@ -188,6 +201,18 @@ class Progress:
         self.has_ended = True
 
     # --- state ---
+
+    def hold_attached_state(self) -> None:
+        """Remember the schedules and the extra state, before the script changes them in an iteration that is void."""
+        self.schedules.hold()
+        self._held_state = copy.deepcopy([item.state_dict() for item in self.extra_state])
+
+    def restore_attached_state(self) -> None:
+        """Undo those changes."""
+        self.schedules.release()
+        for item, state in zip(self.extra_state, self._held_state, strict=True):
+            item.load_state_dict(state)
+        self._held_state = []
 
     def extra_tensors(self) -> dict[str, Tensor]:
         """Return the tensors of the modules in `extra_state`, which are averaged at the end.

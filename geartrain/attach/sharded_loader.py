@@ -22,7 +22,7 @@ from geartrain.attach.data.work_split import (
     split_each_batch,
     split_step,
 )
-from geartrain.attach.progress import StepWork
+from geartrain.attach.progress import PastShare, StepWork
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
@@ -92,7 +92,10 @@ class ShardedLoader:
         self._unfinished_epoch: int | None = None
         self._num_empty_passes = 0
         self._num_remaining_epochs = 0
+        self._reader: _Reader | None = None  # of the current epoch
         self._local_reader: _Reader | None = None
+        self._is_making_up = False
+        self._num_void_batches = 0  # in this epoch, of a loop that counts them
         steps_per_epoch = None
         if source.num_batches is not None and not local:
             steps_per_epoch = math.ceil(source.num_batches / source.batches_per_step)
@@ -132,7 +135,9 @@ class ShardedLoader:
             return self._num_local_steps(total) * self._source.batches_per_step
         if self._source.num_batches is None:
             raise TypeError("the dataset has no length")
-        return self._source.num_batches
+        if self._source.num_batches % self._source.batches_per_step == 0:
+            return self._source.num_batches
+        return self._source.num_batches + self._num_void_batches  # a loop may end its short last step by this
 
     def __iter__(self) -> Iterator[Any]:
         if self._source.prepared is None:
@@ -142,6 +147,7 @@ class ShardedLoader:
     def _microbatches(self) -> Iterator[tuple[Any, bool]]:
         """Yield each micro-batch, and whether it is the last of the epoch."""
         backward = self._driver.dispatcher.backward
+        self._num_void_batches = 0
         for step in self.steps():
             for index, batch in enumerate(step.batches):
                 self._ends_step = index == len(step.batches) - 1
@@ -149,6 +155,11 @@ class ShardedLoader:
                 if self._progress.asks_for_step_ends:
                     backward.announce(is_last=self._ends_step)
                 yield batch, step.ends_epoch and self._ends_step
+            if self._driver.dispatcher.shield.is_void and self._progress.counts_microbatches:
+                # The loop's count must stay in line with the job's steps.
+                backward.scale_gradients(0.0)
+                yield from [(step.batches[-1], False)] * (self._source.batches_per_step - len(step.batches))
+                self._num_void_batches += self._source.batches_per_step
 
     def ends_step(self) -> bool:
         """Implement `AttachedJob.ends_step`."""
@@ -261,26 +272,48 @@ class ShardedLoader:
             nonlocal reader
             if self._is_local:
                 return self._describe_step(share, *self._read_local_step(share))
+            if reader is not None and reader.index == position.index + 1:
+                reader.step_back()
             if reader is None or reader.index > position.index:
-                reader = self._open_epoch(is_repeated=reader is not None)
+                reader = self._reader = self._open_epoch(is_repeated=reader is not None)
             return self._describe_step(share, *self._read_step(reader, share))
 
         self._load = load
         step = None
-        for step in driver.iterate(load, lambda: position.epoch == epoch):
+        for step in driver.iterate(load, self._load_past, lambda: position.epoch == epoch):
             yield step
         if step is None or not step.ends_epoch:  # the job has ended, or has moved to another epoch
             self._unfinished_epoch = None
             self._progress.schedules.hold()
 
     def repeat_void_step(self) -> LoadedStep | None:
-        """If the open step has just become void, leave the job and return all of its data; see `Fallback`."""
+        """If the open step has just become void, return the data with which this worker computes it again."""
         step = self._progress.open_step
-        if step is None or not self._driver.dispatcher.shield.settle():
+        if step is None or self._is_making_up or not self._driver.dispatcher.shield.settle():
             return None
         work, loaded = self._load(step.share)
         self._driver.assign(step, work)
         return loaded
+
+    def lost_shares(self) -> Iterator[LoadedStep]:
+        """Yield the shares that a library must run, without any effect of their own, before its step's passes."""
+        if self._is_making_up:
+            return
+        self._is_making_up = True
+        try:
+            yield from self._driver.provider.make_up_lost_shares(self._load_past)
+        finally:
+            self._is_making_up = False
+
+    def _load_past(self, past: PastShare) -> tuple[StepWork, LoadedStep]:
+        microbatches = self._split(past.batches, past.share)
+        if self._source.is_stream:
+            batches = [self._source.loader.collate_fn(list(microbatch.samples)) for microbatch in microbatches]
+        else:
+            batches = list(self._source.load_indices(microbatch.samples for microbatch in microbatches))
+            if self._reader is not None:
+                self._reader.restart_prefetching()
+        return self._describe_step(past.share, StepSamples(batches=list(past.batches)), microbatches, batches)
 
     def _read_step(self, reader: _Reader, share: BatchShare) -> _ReadStep:
         if reader.index < self._position.index:
@@ -296,6 +329,7 @@ class ShardedLoader:
     ) -> tuple[StepWork, LoadedStep]:
         work = StepWork(
             microbatches=microbatches,
+            batches=samples.batches,
             is_whole=share.keeps_whole(samples.batches),
             num_job_samples=share.batch if self._is_local else sum(len(batch) for batch in samples.batches),
             checksum=None if self._is_local else self._source.checksum(samples),
@@ -429,12 +463,22 @@ class _Reader:
         self._requested: deque[BatchShare] | None = None  # the shares of the steps that are being prefetched
         source.renew_workers()
         self._loaded: Iterator[Any] = iter(())
+        self._last: StepSamples | None = None
         self.index = 0
         self.has_waited_for_workers = False
 
     def skip_to(self, index: int) -> None:
         deque(itertools.islice(self._items, index - self.index), maxlen=0)
         self.index = index
+        self.restart_prefetching()
+
+    def step_back(self) -> None:
+        """Read the last step again. A stream or a sampler might not give the same samples twice."""
+        self._items = itertools.chain([self._last], self._items)
+        self.index -= 1
+        self.restart_prefetching()
+
+    def restart_prefetching(self) -> None:
         self._requested = None
 
     def read(self, share: BatchShare) -> _ReadStep:
@@ -453,6 +497,7 @@ class _Reader:
             )
         self.index += 1
         samples, microbatches = taken
+        self._last = samples
         if self._source.is_stream:
             batches = [self._source.loader.collate_fn(list(microbatch.samples)) for microbatch in microbatches]
         else:

@@ -15,9 +15,11 @@ class Shield:
 
     Attributes:
         is_down: Whether an error has ended the sharing, so that hooks must leave the loop as it is.
+        is_void: Whether they must do so only until `settle`; see `VoidIteration`.
     """
 
     is_down = False
+    is_void = False
 
     def __enter__(self) -> None:
         return

@@ -21,7 +21,7 @@ from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare, WorkPlan, split_step
 from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
-from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
@@ -74,6 +74,9 @@ class StepProvider(Protocol):
 
     def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
         """Return the share of the step `steps_ahead` after the open `step`, as far as it is known."""
+
+    def make_up_lost_shares(self, load: Callable[[PastShare], tuple[StepWork, _Item]]) -> Iterator[_Item]:
+        """Yield an item for each share that was lost in an earlier step. Its gradients go into the open step."""
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         """Called when the open step gets `work`, in place of what it had."""
@@ -170,12 +173,16 @@ class StepDriver(LoopObserver):
     # --- the step ---
 
     def iterate(
-        self, load: Callable[[BatchShare], tuple[StepWork, _Item]], wants_step: Callable[[], bool]
+        self,
+        load: Callable[[BatchShare], tuple[StepWork, _Item]],
+        load_past: Callable[[PastShare], tuple[StepWork, _Item]],
+        wants_step: Callable[[], bool],
     ) -> Iterator[_Item]:
         """Yield one item per step, for which the script runs the body of its loop.
 
         Args:
             load: Returns this worker's work for its share of the open step, and the item.
+            load_past: The same for a share of an earlier step.
             wants_step: Returns whether the job's position is still within the caller's epoch or range.
         """
         pace = self.dispatcher.step_hooks.pace
@@ -192,6 +199,8 @@ class StepDriver(LoopObserver):
                 continue
 
             self._shielded(self.dispatcher.shield.check)  # the script may have unfrozen parameters for this epoch
+            if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
+                yield from self.provider.make_up_lost_shares(load_past)
             work, item = load(step.share)
             if work.microbatches:
                 with self.dispatcher.shield:
@@ -207,11 +216,14 @@ class StepDriver(LoopObserver):
 
             if self.progress.open_step is not step:  # something that needs a whole step has ended it, like a checkpoint
                 continue
-            # After an error, the main node goes on alone. A library repeats a void step itself, before it counts it.
+            # A step is void if it lacks a lost node's share, or if the main node goes on alone after an error.
+            # A library repeats it itself, before it counts it.
             if self.dispatcher.shield.settle(can_repeat=not self.progress.plan.is_under_library):
                 continue
             if not self.dispatcher.has_stepped and not self.dispatcher.shield.is_down:
                 self._handle_missing_update(step, ends_epoch=work.ends_epoch)
+                if self.dispatcher.shield.settle():  # only this node has skipped its batch
+                    continue
             self._end_step()
 
     def begin_step(self) -> OpenStep | None:
@@ -335,10 +347,13 @@ class StepDriver(LoopObserver):
         def load(share: BatchShare) -> tuple[StepWork, int]:
             return self._take_rows(share) if assigns_rows else StepWork(), self.step
 
+        def load_past(past: PastShare) -> tuple[StepWork, int]:
+            return self._take_rows(past.share), past.number
+
         self.provider.set_length(count)
         self.provider.share_setting(STEPS_KEY, count)
         self.end_step_if_taken()
-        yield from self.iterate(load, lambda: self.step < self.provider.follow_setting(STEPS_KEY, count))
+        yield from self.iterate(load, load_past, lambda: self.step < self.provider.follow_setting(STEPS_KEY, count))
         self.progress.is_range_exhausted = True
 
     def _take_rows(self, share: BatchShare) -> StepWork:
@@ -375,6 +390,8 @@ class StepDriver(LoopObserver):
         if self.progress.plan.loss_reduction == "sum":
             raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
         self._loss_guard.note_denominator()
+        if self.dispatcher.shield.is_void:
+            return
         if step.work.is_whole and not self.progress.plan.is_under_library:
             return  # each loss is the one that the script would have alone
         self.dispatcher.assign_weight(self.provider.weight_of_items(count if step.work.num_samples else 0))

@@ -108,6 +108,19 @@ class ReplicaSummary(Message):
     epsilon: float
 
 
+class Piece(Message):
+    """The positions `start:stop` in the global batch of the step with the index `step`."""
+
+    step: NonNegativeInt
+    start: NonNegativeInt
+    stop: NonNegativeInt
+
+    @property
+    def positions(self) -> range:
+        """They may be empty."""
+        return range(self.start, self.stop)
+
+
 class Report(Message):
     """What a node tells the main node when it acknowledges a round.
 
@@ -116,6 +129,10 @@ class Report(Message):
         loss_sum, loss_denominator: Their quotient is its mean loss over those samples.
         losses: The number of completed steps, the loss sum and the denominator, for some or all of those steps.
         job_samples: The samples in the global batches of those steps, or 0 if it does not know them.
+        made_up_samples: Those that it has added from earlier steps.
+        share: What it has computed for this round, if others could compute that instead; see `JobRecord.lost`.
+        can_repeat: On the main node, whether its loop could still repeat that step.
+        owes_samples: On the main node, whether this round lacks some that were lost in earlier steps.
         speed: See `Member`. None keeps the previous value.
         sums: Further values of its loop, which are added up over its workers.
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
@@ -141,6 +158,10 @@ class Report(Message):
     loss_denominator: float = 0.0
     losses: tuple[tuple[PositiveInt, float, PositiveFloat], ...] = ()
     job_samples: NonNegativeInt = 0
+    made_up_samples: NonNegativeInt = 0
+    share: Piece | None = None
+    can_repeat: bool = False
+    owes_samples: bool = False
     speed: PositiveFloat | None = None
     sums: dict[str, float] = {}
     local_position: NonNegativeInt | None = None
@@ -297,6 +318,8 @@ class JobRecord(Message):
         standby: Why a node must wait outside the job for now, by its ID. A member first completes its step.
         evicted: Why a node must leave for good, by its ID.
         reports: The acknowledgements of the last commit, by node ID.
+        is_repeated: Whether that commit is void, so that the members repeat its step with their new shares.
+        lost: What it lacks otherwise. The main node adds these samples to a later step, on top of its own weight.
         local_positions: The last committed `Report.local_position` of each `Member.data_id`.
         waiting_for: The names of the nodes for which the main node has been waiting unusually long, if any.
         checkpoint_step: The step of the main node's newest checkpoint.
@@ -304,7 +327,7 @@ class JobRecord(Message):
         time: The Unix time of the last commit.
         step_seconds, throughput: Wall time per step and samples per second, smoothed over the recent commits.
         loss: The mean loss of the last commit that had samples.
-        samples, dropped_samples: The samples that were committed so far, and those that were lost or rejected.
+        samples, dropped_samples: The samples that were committed so far, and those that nobody will make up for.
             With a delay, the second may be off by a few steps for one round, and so be negative.
         events: The most recent ones, oldest first.
     """
@@ -333,6 +356,8 @@ class JobRecord(Message):
     standby: dict[str, StandbyReason] = {}
     evicted: dict[str, str] = {}
     reports: dict[str, Report] = {}
+    is_repeated: bool = False
+    lost: tuple[Piece, ...] = ()
     local_positions: dict[str, NonNegativeInt] = {}
     waiting_for: str | None = None
     checkpoint_step: NonNegativeInt | None = None
@@ -373,7 +398,13 @@ class JobRecord(Message):
     @property
     def is_update_skipped(self) -> bool:
         """Whether no member applies the result of the last commit."""
-        return self.main_report.has_skipped or any(report.has_overflow for report in self.reports.values())
+        has_overflow = any(report.has_overflow for report in self.reports.values())
+        return self.main_report.has_skipped or has_overflow or self.is_repeated
+
+    @property
+    def delivered_fraction(self) -> float:
+        """The part of its global batch that the last commit has. Its mean must count only that much."""
+        return 1 - sum(len(piece.positions) for piece in self.lost) / (self.spec.batch or 1)
 
     def at_step(self, step: int) -> JobRecord:
         """Return the record with the shares and the strategy of `step`, which may be the planned ones."""

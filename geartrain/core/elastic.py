@@ -98,6 +98,7 @@ class Work:
 
     Attributes:
         samples, job_samples: The samples that it trains on, and those of the whole global batch.
+        made_up_samples: Those that it adds from earlier steps; see `JobRecord.lost`.
         loss, loss_count: A mean loss, and the samples or tokens over which it is the mean.
         seconds, node_samples: The time in which its node has computed that many samples, which may be 0.
         sums: Further values, which the commit adds up over all workers.
@@ -107,6 +108,7 @@ class Work:
 
     samples: int = 0
     job_samples: int = 0
+    made_up_samples: int = 0
     loss: SupportsFloat | None = None
     loss_count: SupportsFloat = 1.0
     seconds: SupportsFloat | None = None
@@ -267,6 +269,10 @@ class ElasticNode(ABC):
             NodeRefusedError: If the job refuses this node, or if this is a second main node.
             RunError: If this node could not join within the timeout. It then has nothing new to save.
         """
+
+    @abstractmethod
+    def repeat_step(self) -> Assignment:
+        """Return this node's new part of the open step, whose commit `is_repeated`. This never waits."""
 
     @abstractmethod
     def count(self, work: Work) -> None:

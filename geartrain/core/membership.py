@@ -118,6 +118,11 @@ class DelayableMembership(Membership):
     def is_skipped(self) -> bool:
         """Whether no member applies the result of the last round. While that is open, only this worker counts."""
 
+    @property
+    @abstractmethod
+    def delivered_fraction(self) -> float:
+        """The factor for the mean of the last round. It is less than 1 if a later step makes up for a lost share."""
+
     @abstractmethod
     def delay_round(self) -> Callable[[bool], bool]:
         """Let the next step begin with the round still open. All workers of a node call this at the same point.

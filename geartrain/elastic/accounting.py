@@ -14,14 +14,14 @@ _SMOOTHING_SECONDS = 10.0
 
 def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, now: float) -> JobRecord:
     """Return the record with the statistics of a round that is being committed, and that moves the job to `step`."""
-    accepted = [reports[member.id] for member in record.members if not member.strikes]
+    accepted = [reports[member.id] for member in record.members if not (member.strikes or record.is_repeated)]
     denominator = sum(report.loss_denominator for report in accepted)
     if denominator > 0:
         record = record.replace(loss=sum(report.loss_sum for report in accepted) / denominator)
 
     samples = sum(report.samples for report in accepted)
     main = reports[record.main_id]
-    if main.job_samples:
+    if main.job_samples and not (record.lost or record.is_repeated or main.has_skipped):
         # A node may acknowledge a delayed round early. What it then seems to drop is made up in the next round.
         record = record.replace(dropped_samples=record.dropped_samples + main.job_samples - samples)
 
@@ -38,6 +38,7 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
     record = _with_throughput(record, step - record.step, samples, now)
     is_delayed = any(report.is_delayed for report in reports.values())
     record = record.replace(members=members, local_positions=positions, is_delayed=is_delayed)
+    samples += sum(report.made_up_samples for report in accepted)
     return record.replace(step=step, time=now, samples=record.samples + samples).at_step(step)
 
 

@@ -28,6 +28,7 @@ from geartrain.elastic.heartbeat import (
     read_presences,
     read_records,
 )
+from geartrain.elastic.lost_shares import review_delivery
 from geartrain.elastic.presence import Activity, MachineReport, NodeState, Presence, RoundStatus
 from geartrain.elastic.protocol import (
     LONG_WAIT_SECONDS,
@@ -353,8 +354,13 @@ class Coordinator(RoundProtocol):
         if norms := [report.update_norm for report in reports.values() if report.update_norm]:
             self._recent_norms.append(max(norms))
         has_returning_member = any(member.is_muted and not member.share for member in self.latest.members)
-        record = account_round(record, reports, step, self._clock())
+        record = review_delivery(record, reports)
+        record = account_round(record, reports, record.step if record.is_repeated else step, self._clock())
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
+        if record.is_repeated:  # the members stay in their step, so nothing else may change
+            self._cancel_round(assign_shares(record))
+            self.record = self.latest
+            return
         if ends_job:
             record = self._with_final_downloads(record)
         elif not self._round_is(PLAN_ROUND):  # the members have already loaded their shares of that step

@@ -230,6 +230,15 @@ class Node(ElasticNode):
         self._plan_speed_report()
         return assignment
 
+    def repeat_step(self) -> Assignment:
+        position = self._position
+        assert position.assignment is not None, "a step is open"
+        self._rounds.work.clear()
+        if self._own_record.member(self.id) is not None:  # otherwise it drops out of the next round
+            position.assignment = self._next_assignment()
+            position.awaits_share = position.awaits_share and position.assignment.fraction == 0
+        return position.assignment
+
     def count(self, work: Work) -> None:
         self._rounds.work.add(work, self.step)
 

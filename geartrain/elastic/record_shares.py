@@ -155,7 +155,7 @@ def _may_train(record: JobRecord, member: Member, *, are_whole: bool) -> bool:
     is_only_main = record.sharing.division is Division.NOTHING or (are_whole and record.spec.counts_microbatches)
     if is_only_main:
         return member.id == record.main_id
-    if member.is_muted and record.spec.repeats_steps:  # the others compute its samples, so that the step stays exact
+    if member.is_muted and (record.spec.repeats_steps or record.is_repeated):  # the others compute its samples
         return False
     return member.id == record.main_id or not are_whole or _holds_microbatch(record, member)
 

@@ -70,6 +70,7 @@ class NodeMembership(DelayableMembership):
     step: int = 0
     must_wait: bool = False
     is_skipped: bool = False
+    delivered_fraction: float = 1.0
 
     @property
     def hooks(self) -> StepHooks | None:
@@ -177,6 +178,7 @@ class NodeRounds:
         membership.purpose = f"{prefix} {self.memberships.index(membership)} in step {position.step}"
         membership.weight = self._own_weight()
         membership.is_void = False
+        membership.delivered_fraction = 1.0
         membership.taken_report = None
         if membership.look_ahead is not None:
             membership.taken_report = self._report()
@@ -257,6 +259,7 @@ class NodeRounds:
         assert record is not None, "the round was committed"
         self.by_num_nodes[exchange.num_nodes] += 1
         membership.is_skipped = _is_skipped(record)
+        membership.delivered_fraction = record.delivered_fraction
         if not is_taken:
             self.work.clear()
         self._loop.on_commit(record)

@@ -56,6 +56,7 @@ class WorkLog:
         return Report(
             samples=sum(work.samples for work in works),
             job_samples=sum(work.job_samples for work in works),
+            made_up_samples=sum(work.made_up_samples for work in works),
             compute_seconds=sum(float(work.seconds) for work in works if work.seconds is not None),
             speed=self.meter.speed,
             loss_sum=sum(total for _, total, _ in losses),

@@ -58,6 +58,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         has_skipped=any(report.has_skipped for report in reports),
         has_omitted_update=any(report.has_omitted_update for report in reports),
         samples=sum(report.samples for report in reports),
+        made_up_samples=sum(report.made_up_samples for report in reports),
         compute_seconds=max(report.compute_seconds for report in reports),
         loss_sum=sum(report.loss_sum for report in reports),
         loss_denominator=sum(report.loss_denominator for report in reports),

@@ -104,6 +104,10 @@ class JobSteps:
         """See `ShardedLoader.repeat_void_step`. Call after the step's backward passes, and before its update."""
         return None if self._loader is None else self._loader.repeat_void_step()
 
+    def lost_shares(self) -> Iterator[LoadedStep]:
+        """See `ShardedLoader.lost_shares`."""
+        return iter(()) if self._loader is None else self._loader.lost_shares()
+
     def pass_through(self) -> None:
         """Yield the library's own batches after all, because the main node trains alone. Call before `connect`."""
         self._is_passing_through = True

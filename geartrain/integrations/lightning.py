@@ -155,7 +155,7 @@ class GeartrainStrategy(DDPStrategy):
         """Run the closure (forward and backward) before the optimizer step rather than inside it."""
         unread_losses = [closure()]
         if self.lightning_module.automatic_optimization:
-            if (step := self._repeat_void_step()) is not None:
+            while (step := self._repeat_void_step()) is not None:
                 self.backward(self._microbatch_loss(step.batches[0], step.index), optimizer)
             self._log_step()
 
@@ -331,6 +331,7 @@ class GeartrainStrategy(DDPStrategy):
         if self._microbatch_index > 0:  # within `backward`
             with self._logs.collecting(weight):
                 return super().training_step(*args, **options)
+        self._make_up_lost_shares(step)
         with self._loop.around_passes(), self._logs.collecting(weight):
             output = super().training_step(*args, **options)
         if (whole := self._repeat_void_step()) is not None:
@@ -338,6 +339,16 @@ class GeartrainStrategy(DDPStrategy):
         if not self.lightning_module.automatic_optimization:
             self._log_step()
         return output
+
+    def _make_up_lost_shares(self, step: LoadedStep) -> None:
+        assert self._job_steps is not None, "they have given the step"
+        for lost in self._job_steps.lost_shares():
+            self._loaded_step = lost
+            loss = self._microbatch_loss(lost.batches[0], lost.index)
+            if self.lightning_module.automatic_optimization and loss is not None:
+                self.backward(loss, self.optimizers[0])
+            self._loaded_step = step
+            self._microbatch_index = 0
 
     def _repeat_void_step(self) -> LoadedStep | None:
         step = None if self._job_steps is None else self._job_steps.repeat_void_step()

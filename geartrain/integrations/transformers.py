@@ -193,11 +193,18 @@ class GeartrainTrainer(Trainer):
         step = self._loaded_step
         if job is None or step is None or self._job_steps is None:
             return super().training_step(model, inputs, num_items_in_batch)
-        with self._loop.around_passes():
-            loss = self._run_microbatches(model, job, step, num_items_in_batch)
-        if (whole := self._job_steps.repeat_void_step()) is not None:
-            self._loaded_step = whole
-            loss = self._run_microbatches(model, job, whole, self._count_items(whole, self.args.device))
+        first_flos = float(self.floating_point_ops(step.batches[0]))  # which the Trainer adds
+        while True:
+            for lost in self._job_steps.lost_shares():
+                self._run_microbatches(model, job, lost, self._count_items(lost, self.args.device))
+            with self._loop.around_passes():
+                loss = self._run_microbatches(model, job, step, num_items_in_batch)
+            if (repeated := self._job_steps.repeat_void_step()) is None:
+                break
+            step = self._loaded_step = repeated
+            num_items_in_batch = self._count_items(step, self.args.device)
+        flos = sum(float(self.floating_point_ops(batch)) for batch in step.batches)
+        self.current_flos += self._scale_to_job(flos, step) - first_flos
         if job.elastic is None:  # the Trainer's own mean is the right one from now on
             self._job_losses = None
         return loss
@@ -221,8 +228,6 @@ class GeartrainTrainer(Trainer):
             self._loss_factor = factors[index]
             loss: Tensor = super().training_step(model, batch, num_items[index])
             self._earlier_loss = self._earlier_loss + factors[index] * loss
-        flos = [float(self.floating_point_ops(batch)) for batch in step.batches]
-        self.current_flos += self._scale_to_job(sum(flos), step) - flos[0]  # the Trainer adds the first
         return self._earlier_loss
 
     def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:

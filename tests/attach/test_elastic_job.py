@@ -372,7 +372,7 @@ def test_a_batch_that_the_main_node_skips_is_skipped_by_all(strategy, job_server
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=3"])
-def test_a_batch_that_another_node_skips_drops_only_its_share(strategy, job_server, tmp_path):
+def test_a_batch_that_another_node_skips_is_dropped_only_with_local_steps(strategy, job_server, tmp_path):
     def script(node):
         node.seconds_per_sample = 0.01
         weights = stoppable_loop(node, partial(gt.attach, strategy=strategy), never, [[], [5, 9]][node.index])
@@ -380,7 +380,10 @@ def test_a_batch_that_another_node_skips_drops_only_its_share(strategy, job_serv
 
     main, other = run_nodes(script, job_server, tmp_path, join_step=2)
     torch.testing.assert_close(main.result[0], other.result[0], rtol=0, atol=0)
-    assert main.result[1] == sum(len(rows) for rows in other.batches if rows[-1] - 11 in (5, 9)) > 0
+    if strategy == "ddp":
+        torch.testing.assert_close(main.result, (stoppable_loop(None, Unattached, never), 0))
+    else:
+        assert main.result[1] == sum(len(rows) for rows in other.batches if rows[-1] - 11 in (5, 9)) > 0
 
 
 @pytest.mark.parametrize(("strategy", "skipping_node"), [("ddp", 1), ("ddp:delay=1", 0)])

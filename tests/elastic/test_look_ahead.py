@@ -8,6 +8,7 @@ import math
 import threading
 from collections import defaultdict
 from dataclasses import dataclass, replace
+from itertools import chain
 from unittest import mock
 
 import pytest
@@ -101,6 +102,7 @@ class Node:
         self.seconds = 0.0
         self.ctx.clock.now = lambda: self.seconds
         self.samples = defaultdict(list)
+        self.made_up = defaultdict(set)
         self.pauses = set()
         self.step = 0
         self.has_ended = False
@@ -122,6 +124,8 @@ class Node:
             self.model.linear.weight.data *= 1.002
         if hooks.in_flight is None:
             self.pauses.add(step)
+        else:
+            self.pauses.discard(step)
         wait_until(lambda: all(node.has_arrived for node in self.job.nodes if node.plan.joins_at <= self.step))
 
     @property
@@ -201,6 +205,9 @@ class LoopNode(Node):
                     step = job.step
                     if step == self.plan.skips_at:
                         continue
+                    self.samples[step].clear()  # the job may repeat a step
+                    if indices[0] // BATCH != step % STEPS_PER_EPOCH:
+                        self.made_up[step].add(tuple(indices.tolist()))
                     loss, count = self.loss(model, indices, step)
                     job.set_loss_denominator(count)
                     scaler.scale(loss * (math.inf if step == self.plan.overflows_at else 1)).backward()
@@ -224,8 +231,9 @@ class LoopNode(Node):
 
 
 def plain_loss(model, samples):
-    indices, factor = samples
-    return factor * shared_job.token_loss(model, indices)[0]
+    indices, factor, *made_up = samples
+    loss = factor * shared_job.token_loss(model, indices)[0]
+    return loss + sum(len(rows) / len(indices) * shared_job.token_loss(model, list(rows))[0] for rows in made_up)
 
 
 class Job:
@@ -240,13 +248,17 @@ class Job:
         self.strategy = strategy
         self.checkpoints = checkpoints
         self._records = {}
+        self._repeated = set()
         commit_round = NodeRounds._commit_round
 
         def commit_and_note(rounds, membership, *arguments):
             is_committed = commit_round(rounds, membership, *arguments)
             if is_committed and rounds._session.options.is_main and membership.taken_report is not None:
                 record = rounds._position.record
-                self._records[record.step - 1] = record
+                if record.is_repeated:
+                    self._repeated.add(record.step)
+                else:
+                    self._records[record.step - 1] = record
             return is_committed
 
         with (
@@ -258,6 +270,7 @@ class Job:
             for future in [in_thread(node.run) for node in self.nodes]:
                 future.result(PATIENCE)
         self.main = self.nodes[0]
+        self.main.pauses |= {step - 1 for step in self._repeated}
         self.record = self.main.ctx.elastic.record
         self.steps = [self._contributions(step, record) for step, record in sorted(self._records.items())]
 
@@ -271,7 +284,8 @@ class Job:
         workers = {}
         for node, indices in samples.items():
             factor = math.inf if step == node.plan.overflows_at else 1
-            workers[node.id] = (LENGTHS[indices].sum().item() / tokens, (indices, factor))
+            share = record.delivered_fraction * LENGTHS[indices].sum().item() / tokens
+            workers[node.id] = (share, (indices, factor, *node.made_up[step]))
         return workers
 
     def check(self, earlier=None):
@@ -283,7 +297,7 @@ class Job:
         for node in self.nodes:
             if not node.has_failed:
                 torch.testing.assert_close(list(node.model.parameters()), expected, rtol=0, atol=1e-6)
-        trained = [torch.cat([indices for _, (indices, _) in step.values()]).tolist() if step else [] for step in steps]
+        trained = [[int(row) for _, (own, _, *rest) in step.values() for row in chain(own, *rest)] for step in steps]
         assert all(len(set(indices)) == len(indices) for indices in trained)
         assert self.record.dropped_samples == STEPS * BATCH - sum(map(len, trained))
 
@@ -297,7 +311,7 @@ def test_it_equals_the_plain_rule_across_joins_new_shares_and_a_lost_node(node_c
     job = Job(node_class, plans)
     job.check()
     assert [len(job.steps[step]) for step in (0, 8, 14)] == [1, 3, 2]
-    assert 0 < job.record.dropped_samples < 2 * BATCH
+    assert (job.record.dropped_samples == 0) == (node_class is LoopNode)
     assert not job.main.pauses & {10, 11, 12, 13}
 
 
@@ -385,13 +399,13 @@ def test_an_overflow_on_one_node_skips_its_own_step_on_all():
 def test_a_node_whose_weights_have_drifted_is_repaired(node_class):
     job = Job(node_class, [Plan(), Plan(drifts_at=2)], min_nodes=2)
     assert [event.kind for event in job.record.events if event.kind != "joined"] == ["repaired"]
-    assert job.record.dropped_samples == BATCH // 2
+    assert job.record.dropped_samples == (0 if node_class is LoopNode else BATCH // 2)
 
 
-def test_a_batch_that_another_node_skips_costs_only_its_shares():
+def test_the_main_node_computes_a_share_that_another_node_skips():
     job = Job(LoopNode, [Plan(), Plan(skips_at=3)], min_nodes=2)
     job.check()
-    assert [len(step) for step in job.steps[2:6]] == [2, 1, 1, 2]
+    assert job.record.dropped_samples == 0
 
 
 @pytest.mark.parametrize("skips_at", [None, 3])

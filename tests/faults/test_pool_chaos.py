@@ -19,7 +19,6 @@ def chaos():
 def test_a_users_loop_survives_a_few_faults(chaos, tmp_path):
     [outcome] = chaos.run_faults(CI_FAULTS, tmp_path, CI_SEED)
     assert outcome.problems() == []
-    # The count of dropped samples must outlast a restart.
     assert [fault.victim == chaos.MAIN for fault, _ in outcome.pauses] == [False, True, False]
 
 

@@ -90,9 +90,11 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
         assert logs.keys() == plain.keys()
         for step, entry in logs.items():
             assert entry == pytest.approx(plain[step], abs=2e-4)
-    # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero.
+    # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero. With whole
+    # batches it repeats one of those, and also in its first step.
     counts = Counter(first.rows + second.rows)
-    assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 61
+    num_repeated = 5 * 12 if name == "accelerate_loop" else 4
+    assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 60 + num_repeated
 
 
 def test_four_bit_gradients_add_no_files_to_a_checkpoint(job_server, tmp_path):

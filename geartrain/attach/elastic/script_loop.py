@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
@@ -10,8 +11,9 @@ from torch import Tensor
 from geartrain.attach.elastic.local_updates import LocalUpdates
 from geartrain.attach.elastic.main_options import MainOptions
 from geartrain.attach.elastic.metrics import JobMetrics
+from geartrain.attach.elastic.owed_shares import OwedShares
 from geartrain.attach.progress import OpenStep, Progress, StepWork
-from geartrain.common.job_record import JobRecord, Report
+from geartrain.common.job_record import JobRecord, Piece, Report
 from geartrain.core.elastic import ElasticNode, Loop, Work
 from geartrain.core.model.local_shards import local_tensor
 
@@ -19,9 +21,14 @@ logger = logging.getLogger(__name__)
 
 
 class ScriptLoop(Loop):
-    """`ElasticSteps` tells it of each step, and the node calls it during its rounds."""
+    """`ElasticSteps` tells it of each step, and the node calls it during its rounds.
 
-    def __init__(self, node: ElasticNode, progress: Progress) -> None:
+    Args:
+        on_void_step: Called within the round of a step that the job repeats.
+    """
+
+    def __init__(self, node: ElasticNode, progress: Progress, on_void_step: Callable[[], None]) -> None:
+        self._on_void_step = on_void_step
         self._node = node
         self._progress = progress
         self._dispatcher = progress.dispatcher
@@ -29,6 +36,8 @@ class ScriptLoop(Loop):
         self._main_options = MainOptions(node, progress.dispatcher)
         self._local_updates = LocalUpdates(progress)
         self._dispatcher.add_observer(self._local_updates)
+        self.owed = OwedShares(node, progress)
+        self._dispatcher.add_observer(self.owed)
         self._data_checksum: tuple[int, int] | None = None
         self._has_main_skipped = False  # its batch of the open step
         self._has_reported_skip = False
@@ -59,7 +68,7 @@ class ScriptLoop(Loop):
             self._has_reported_skip = True
             logger.warning(
                 "The loop has skipped its batch in step %d. Unless the main node does so too, "
-                "this node's share is dropped, and it downloads the job's state again",
+                "the other nodes compute this node's share",
                 self._progress.step + 1,
             )
         self._dispatcher.skip_batch()
@@ -83,12 +92,25 @@ class ScriptLoop(Loop):
             data_checksum=self._data_checksum,
             counts_microbatches=self._progress.counts_microbatches if self._progress.plan.unit > 1 else None,
         )
+        step = self._progress.open_step
+        is_shared = self._dispatcher.step_hooks.has_one_model and self._progress.plan.local_samples is None
+        if is_shared and step is not None and report.job_samples > 0:  # only the first round of a step has its work
+            report = report.replace(
+                share=Piece(step=step.number, start=step.share.start, stop=step.share.stop),
+                can_repeat=self._dispatcher.can_void_step,
+                owes_samples=self.owed.has_any,
+            )
         return self._local_updates.complete_report(self._main_options.complete_report(report))
 
     def on_commit(self, record: JobRecord) -> None:
         own = record.reports[self._node.id]
         if own.replica is not None and own.has_omitted_update:
             self.has_omitted_update = False
+        if self._node.is_main:
+            self.owed.on_commit(record)
+        if record.is_repeated:
+            self._on_void_step()
+            return
         self.metrics.on_commit(record)
         main = record.main_report
         self._local_updates.on_commit(has_main_rates=self._main_options.are_current(main))
@@ -100,7 +122,7 @@ class ScriptLoop(Loop):
             self._progress.schedules.hold()
 
     def skip_update(self) -> None:
-        if self._dispatcher.is_syncing:
+        if self._dispatcher.is_syncing and not self._dispatcher.shield.is_void:
             self._dispatcher.scaling.set_overflow(True)
 
     # --- state ---

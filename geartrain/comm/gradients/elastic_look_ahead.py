@@ -4,7 +4,7 @@
     after the update     a background task waits for the exchange, and acknowledges it; the main node commits it
     after backward t+1   take the result. If the round has failed, send the kept gradients again, with new weights
 
-No step is repeated, so the samples of a lost node are dropped and counted. The other nodes' part of each mean is kept.
+A mean that lacks a lost node's share counts that much less, and the loop makes up for it in a later step.
 A worker that is alone in its round steps with its own gradients, as it would outside of the job.
 Only the training thread repeats a round, so that recovery has one path.
 """
@@ -225,6 +225,9 @@ class ElasticLookAheadHooks(LookAheadHooks):
     def _finish_round(self, round_: _StepExchange) -> None:
         self._reducer.commit_round()
         round_.step.is_skipped = self._membership.is_skipped
+        if (fraction := self._membership.delivered_fraction) != 1:
+            for flat in round_.flats:
+                flat.mul_(fraction)
         if self._exchanges_copies:
             self._exchanged.load_flats(round_.flats)
 

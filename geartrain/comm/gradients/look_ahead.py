@@ -38,7 +38,7 @@ from geartrain.comm.gradients.model_buffer import ModelBuffer
 from geartrain.comm.gradients.unused import drop_unused_gradients
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import scale_tensors_in_place
-from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks
+from geartrain.common.torch_compat.optimizer_steps import preserved_versions, step_without_hooks, tensor_norms
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters, step_optimizer
 from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts, clear_unused_gradients, trainable_parameters
@@ -429,6 +429,20 @@ class LookAheadHooks(StepHooks):
         for flat in self._exchanged.flats:
             flat.zero_()
         self._in_flight = None
+
+    def last_mean_norm(self) -> float:
+        """Wait for the mean in flight, and return its norm."""
+        self.wait_for_transfers()
+        return float(tensor_norms(self._exchanged.flats).norm())
+
+    @torch.no_grad()
+    def replace_last_mean(self, step: StepSettings, gradients: Sequence[torch.Tensor | None], scale: float) -> None:
+        """Forget the step in flight, and apply the earlier `step`, whose mean a loop had got as these `gradients`."""
+        self.discard_last_mean()
+        for parameter, gradient in zip(self.parameters, gradients, strict=True):
+            if gradient is not None:
+                self._exchanged.store(parameter, gradient / scale)
+        self._apply_mean(self._exchanged, step)
 
     def wait_for_transfers(self) -> None:
         self._reducer.wait()

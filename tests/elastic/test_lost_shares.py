@@ -1,0 +1,191 @@
+"""Whatever happens to another node, a user's loop trains each sample once per epoch. The nodes are threads."""
+
+import gc
+import math
+import random
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+import geartrain as gt
+from geartrain.attach.guards import misuse
+from tests.elastic.memory import MemoryServer
+from tests.elastic.test_node import PATIENCE, in_thread
+from tests.trainer.example_loops import Unattached
+
+BATCH = 6
+SIZE = 14 * BATCH  # with four batches in a step, the last one of an epoch has two
+EPOCHS = 2
+INPUTS = torch.randn(SIZE, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+KINDS = {"plain": 1, "stream": 1, "rows": 1, "scaler": 1, "counts": 4, "asks": 4}
+LOOK_AHEAD = "ddp:delay=1"
+
+
+@pytest.fixture(autouse=True)
+def threads_as_nodes(monkeypatch):
+    monkeypatch.setattr(misuse, "num_collectives_started", lambda: 0)  # it counts those of all threads
+    yield
+    gc.collect()  # a child that a later test forks would hang when it collected the process groups
+
+
+class Killed(Exception):
+    pass
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: str
+    step: int
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(SIZE))
+
+
+class Model(nn.Module):
+    """With plain SGD, each entry of `counts` adds up the weights with which its sample was trained."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(3, dtype=torch.float64))
+        self.counts = nn.Parameter(torch.zeros(EPOCHS, SIZE, dtype=torch.float64))
+
+    def forward(self, epoch, rows):
+        return (INPUTS[rows] @ self.weight).sin().mean() - self.counts[epoch, rows].mean()
+
+
+def batches_of(job, kind):
+    if kind == "rows":
+        for step in job.steps(EPOCHS * SIZE // BATCH, batch_size=BATCH):
+            epoch, start = divmod(step * BATCH, SIZE)
+            yield epoch, torch.arange(start, start + BATCH)[job.share], True
+        return
+    loader = job.shard(DataLoader(Stream() if kind == "stream" else range(SIZE), BATCH))
+    for epoch in job.epochs(EPOCHS):
+        for index, rows in enumerate(loader):
+            ends_step = KINDS[kind] == 1 or index % 4 == 3 or index == len(loader) - 1
+            yield epoch, rows, getattr(job, "ends_step", ends_step) if kind == "asks" else ends_step
+
+
+def train(kind, attach, on_batch=lambda job: 1):
+    """`on_batch` returns a factor for the loss, or None to skip the batch."""
+    model = Model()
+    count = KINDS[kind]
+    groups = [{"params": [model.weight], "momentum": 0.9}, {"params": [model.counts], "lr": BATCH * count}]
+    optimizer = torch.optim.SGD(groups, 0.1)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda step: 0.9**step, lambda step: 1])
+    average = torch.optim.swa_utils.AveragedModel(model)
+    scaler = torch.amp.GradScaler("cpu", enabled=kind == "scaler", growth_interval=3)
+    job = attach(model, optimizer, schedulers=[scheduler], state=[average], num_microbatches=count)
+    try:
+        for epoch, rows, ends_step in batches_of(job, kind):
+            if (factor := on_batch(job)) is None:
+                continue
+            scaler.scale(factor * model(epoch, rows) / count).backward()
+            if ends_step:
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+                scheduler.step()
+                average.update_parameters(model)
+    except Killed:
+        job.close()
+        return None
+    job.finish()
+    return {**model.state_dict(), **average.state_dict(), "lr": scheduler.get_last_lr()}
+
+
+def run_job(kind, strategy, faults):
+    """Return the main node's result and its record. Each other node has one of `faults`."""
+    with MemoryServer() as server:
+        contexts = [server.create_context(min_nodes=1 + len(faults)) for _ in range(1 + len(faults))]
+
+        def run(ctx, fault):
+            def on_batch(job):
+                ctx.clock.now = lambda: 0.0  # without speeds, the shares stay equal
+                if ctx.elastic.is_main:
+                    ctx.elastic._session.protocol._admission.min_nodes = 1
+                if fault is None or job.step != fault.step:
+                    return 1
+                if fault.kind == "kill":
+                    server.transports[ctx.elastic.id].is_connected = False
+                    raise Killed
+                return math.nan if fault.kind == "nan" else None
+
+            def attach(*args, **options):
+                return gt.attach(*args, strategy=strategy, ctx=ctx, checkpoint_every=0, **options)
+
+            return train(kind, attach, on_batch)
+
+        futures = [in_thread(lambda each=each: run(*each)) for each in zip(contexts, [None, *faults], strict=True)]
+        main, *_ = [future.result(PATIENCE) for future in futures]
+    return main, contexts[0].elastic.record
+
+
+def check(kind, strategy, faults):
+    result, record = run_job(kind, strategy, faults)
+    expected = train(kind, Unattached)
+    torch.testing.assert_close(result["counts"], torch.ones_like(result["counts"]))
+    assert (record.samples, record.dropped_samples) == (EPOCHS * SIZE, 0)
+    if strategy == LOOK_AHEAD:
+        result, expected = ({name: each[name] for name in ("lr", "n_averaged")} for each in (result, expected))
+    torch.testing.assert_close(result, expected)
+    return [event.kind for event in record.events if event.kind != "joined"]
+
+
+@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_survivors_compute_the_shares_of_lost_nodes(kind, strategy, caplog):
+    last_step = EPOCHS * math.ceil(SIZE / BATCH / KINDS[kind]) - 1
+    assert check(kind, strategy, [Fault("kill", 1), Fault("kill", last_step)]) == ["failed", "failed"]
+    assert "dropped" not in caplog.text
+
+
+@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD])
+@pytest.mark.parametrize("step", [4, 12, 13], ids=["within an epoch", "before its last step", "in that"])
+@pytest.mark.parametrize("fault", ["kill", "nan", "skip"])
+def test_the_main_node_computes_a_share_that_is_lost_rejected_or_skipped(fault, step, strategy):
+    check("plain", strategy, [Fault(fault, step)])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(25))
+def test_each_sample_is_trained_once_per_epoch_after_random_faults(seed):
+    draw = random.Random(seed)
+    kind = draw.choice(list(KINDS))
+    num_steps = EPOCHS * math.ceil(SIZE / BATCH / KINDS[kind])
+    kinds = ["kill", "skip"] if kind == "scaler" else ["kill", "nan", "skip"]  # a scaler takes a NaN for an overflow
+    faults = [Fault(draw.choice(kinds), draw.randrange(1, num_steps)) for _ in range(2)]
+    check(kind, draw.choice(["ddp", LOOK_AHEAD]), faults)
+
+
+def test_with_local_steps_the_dropped_samples_are_counted():
+    result, record = run_job("plain", "local_sgd:period=4", [Fault("kill", 6)])
+    assert record.dropped_samples == (result["counts"] == 0).sum() > 0
+
+
+@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD])
+@pytest.mark.parametrize("reason", ["step", "norm"])
+def test_a_step_that_is_skipped_after_backward_drops_its_own_gradient(reason, strategy):
+    def run(ctx):
+        model = nn.Linear(12, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with gt.attach(model, optimizer, strategy=strategy, ctx=ctx, checkpoint_every=0) as job:
+            for step in job.steps(12, batch_size=4):
+                optimizer.zero_grad()
+                (model.weight[0, step] * (-50 if reason == "norm" and step == 5 else -1)).backward()
+                norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                if norm > 10 or (reason == "step" and step == 5):
+                    continue
+                optimizer.step()
+        return model.weight[0].tolist()
+
+    with MemoryServer() as server:
+        contexts = [server.create_context(min_nodes=2) for _ in range(2)]
+        for future in [in_thread(lambda ctx=ctx: run(ctx)) for ctx in contexts]:
+            assert future.result(PATIENCE) == pytest.approx([0.5 * (step != 5) for step in range(12)], abs=1e-5)
