@@ -142,7 +142,10 @@ class ShardedLoader:
     def __iter__(self) -> Iterator[Any]:
         if self._source.prepared is None:
             return (batch for batch, _ in self._microbatches())
-        return self._iterate_for_accelerate(self._source.prepared)
+        from geartrain.attach.data.accelerate_steps import iterate_as_prepared
+
+        source = self._source
+        return iterate_as_prepared(source.prepared, self._microbatches(), source.batches_per_step, self.ends_step)
 
     def _microbatches(self) -> Iterator[tuple[Any, bool]]:
         """Yield each micro-batch, and whether it is the last of the epoch."""
@@ -167,22 +170,6 @@ class ShardedLoader:
             raise StrategyError("job.ends_step describes a batch of job.shard's loader; read it inside the loop")
         self._progress.asks_for_step_ends = True
         return self._ends_step
-
-    def _iterate_for_accelerate(self, prepared: Any) -> Iterator[Any]:
-        """Like Accelerate's loader, move the batches to the device and end the accumulation with the epoch."""
-        from accelerate.utils import send_to_device
-
-        from geartrain.attach.data.accelerate_steps import follow_step_ends
-
-        device = prepared.device if hasattr(prepared, "device") else prepared.state.device
-        prepared.begin()
-        try:
-            with follow_step_ends(prepared.gradient_state, self._source.batches_per_step, self.ends_step):
-                for batch, ends_epoch in self._microbatches():
-                    prepared.end_of_dataloader = ends_epoch
-                    yield batch if device is None else send_to_device(batch, device)
-        finally:
-            prepared.end()
 
     def epochs(self, epochs: range) -> Iterator[int]:
         """Implement `AttachedJob.epochs`."""

@@ -1,4 +1,4 @@
-"""Lets a loop that accumulates with Accelerate take any number of micro-batches in a step."""
+"""Gives a loop its batches as Accelerate's loader does, and lets it accumulate any number of them in a step."""
 
 from __future__ import annotations
 
@@ -6,9 +6,30 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from accelerate.utils import send_to_device
+
+
+def iterate_as_prepared(
+    prepared: Any, batches: Iterator[tuple[Any, bool]], num_microbatches: int, ends_step: Callable[[], bool]
+) -> Iterator[Any]:
+    """Like the loader `prepared`, move the batches to the device and end the accumulation with the epoch.
+
+    Args:
+        batches: Each with whether it is the last of the epoch.
+    """
+    device = prepared.device if hasattr(prepared, "device") else prepared.state.device
+    prepared.begin()
+    try:
+        with _follow_step_ends(prepared.gradient_state, num_microbatches, ends_step):
+            for batch, ends_epoch in batches:
+                prepared.end_of_dataloader = ends_epoch
+                yield batch if device is None else send_to_device(batch, device)
+    finally:
+        prepared.end()
+
 
 @contextmanager
-def follow_step_ends(state: Any, num_microbatches: int, ends_step: Callable[[], bool]) -> Iterator[None]:
+def _follow_step_ends(state: Any, num_microbatches: int, ends_step: Callable[[], bool]) -> Iterator[None]:
     """Make `accelerator.accumulate` ask `ends_step` instead of counting, if it ends the same steps as the job.
 
     Args:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from geartrain.comm.codecs.base import BucketSpec
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer
-from geartrain.comm.gradients.momentum import CompressedMomentum
 from geartrain.comm.offload_plan import offload_bucket_numel
 from geartrain.core.context import Context
 from geartrain.core.gradients.buckets import BucketLayout, bucket_layouts
 from geartrain.core.sync.gradient_sync import BucketExchange
+
+if TYPE_CHECKING:
+    from geartrain.comm.gradients.momentum import CompressedMomentum
 
 
 def plan_offloading(

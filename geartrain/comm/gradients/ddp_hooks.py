@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from geartrain.comm.exchange.parts import ExchangeParts
 from geartrain.comm.exchange.reducer import Reducer, bucket_specs
 from geartrain.comm.gradients.bucket_reducer import ExchangeState, create_reducer, plan_offloading
-from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum
 from geartrain.comm.gradients.shared_state import load_model_and_optimizer, model_and_optimizer_state
 from geartrain.comm.gradients.unused import drop_unused_gradients
 from geartrain.common.compute_accounting import repeatable_hook
@@ -37,6 +36,7 @@ from geartrain.core.optim.hyperparameters import sgd_momentum
 from geartrain.core.sync.gradient_sync import BucketExchange, GradientSyncHooks
 
 if TYPE_CHECKING:
+    from geartrain.comm.gradients.momentum import CompressedMomentum
     from geartrain.comm.gradients.sparse_rows import SparseRows
 
 
@@ -79,11 +79,14 @@ class DDPHooks(GradientSyncHooks):
             momentum_correction = parts.error_feedback and bool(sgd_momentum(loop.optimizer))
         self._moved_momentum = None
         self._compresses_momentum = False
-        if momentum_correction and parts.codec.aggregation == "pairs":
-            self._moved_momentum = MovedMomentum(loop.optimizer)
-        elif momentum_correction:
-            CompressedMomentum.check_optimizer(loop.optimizer)
-            self._compresses_momentum = True
+        if momentum_correction:
+            from geartrain.comm.gradients.momentum import CompressedMomentum, MovedMomentum  # most jobs need neither
+
+            if parts.codec.aggregation == "pairs":
+                self._moved_momentum = MovedMomentum(loop.optimizer)
+            else:
+                CompressedMomentum.check_optimizer(loop.optimizer)
+                self._compresses_momentum = True
 
         self._layouts: Sequence[BucketLayout] = ()
         layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
@@ -129,6 +132,8 @@ class DDPHooks(GradientSyncHooks):
         )
         self._momentum = None
         if self._compresses_momentum:
+            from geartrain.comm.gradients.momentum import CompressedMomentum
+
             self._momentum = CompressedMomentum(specs, self._loop.optimizer, self._bucket_numel)
         self.exchange = ExchangeState(self._reducer, self._momentum, is_saved=not self._parts.is_lossless)
         for parameter, tensors in self._history_by_parameter().items():
