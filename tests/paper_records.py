@@ -56,7 +56,7 @@ def last_written(name: str) -> int | None:
     return record_path(name).stat().st_mtime_ns if record_path(name).is_file() else None
 
 
-def regenerate(name: str, runs: Path, *, force: bool) -> None:
+def regenerate(name: str, runs: Path, *, force: bool, keep_rates: bool) -> None:
     """Run the paper's experiment and save its record, unless that is current and `force` is False."""
     _, fingerprint = run_short_form(name)
     recorded = recorded_fingerprint(name)
@@ -65,12 +65,14 @@ def regenerate(name: str, runs: Path, *, force: bool) -> None:
         return
     print(f"regenerating {name}", flush=True)
     progress = LineProgress(0, Console(stderr=True, highlight=False))  # Forks cannot share a progress bar.
-    result = run_experiment(name, Lab("default", progress, folder=runs, processes=default_num_cores()))
+    lr_scales = recorded_result(name).lr_scales if keep_rates and recorded is not None else None
+    lab = Lab("default", progress, lr_scales=lr_scales, folder=runs, processes=default_num_cores())
+    result = run_experiment(name, lab)
     write_files_atomically({record_path(name): encode(result, fingerprint)})
     print(result.details(), flush=True)
 
 
-def regenerate_all(names: Sequence[str], runs: Path, *, force: bool) -> list[str]:
+def regenerate_all(names: Sequence[str], runs: Path, *, force: bool, keep_rates: bool = False) -> list[str]:
     """Regenerate the records that no other process takes, the cheapest first. Return the papers that failed."""
     written_at_start = {name: last_written(name) for name in names}
     failed = []
@@ -82,7 +84,7 @@ def regenerate_all(names: Sequence[str], runs: Path, *, force: bool) -> list[str
             print(f"another process has {name}", flush=True)
             continue
         try:
-            regenerate(name, runs, force=force and last_written(name) == written_at_start[name])
+            regenerate(name, runs, force=force and last_written(name) == written_at_start[name], keep_rates=keep_rates)
         except Exception:
             traceback.print_exc()
             failed.append(name)
@@ -103,13 +105,16 @@ def main() -> None:
     parser.add_argument(
         "--text-only", action="store_true", help="only regenerate the pages, as after a change to a README"
     )
+    parser.add_argument(
+        "--keep-rates", action="store_true", help="train at the recorded learning rates, instead of searching them"
+    )
     parser.add_argument("--runs", type=Path, default=saved_runs_folder(), help="where to keep trained runs")
     args = parser.parse_args()
     names = [find_paper(name) for name in args.names]
     LOCKS.mkdir(parents=True, exist_ok=True)
     failed = []
     if not args.text_only:
-        failed = regenerate_all(names or paper_names(), args.runs, force=bool(names))
+        failed = regenerate_all(names or paper_names(), args.runs, force=bool(names), keep_rates=args.keep_rates)
     write_pages()
     if failed:
         sys.exit(f"These failed, and keep their old records: {' '.join(failed)}")
