@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.papers.shared.estimates import ratio
-from geartrain.papers.shared.findings import BarPlot, Findings, ResultTable
+from geartrain.papers.shared.findings import BarPlot, Findings, LinePlot, ResultTable
 from geartrain.papers.shared.image_task import MNIST_EPOCH
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.shared.setups import changed_cluster, uniform_workload
+from geartrain.papers.shared.tuning import step_time
 from geartrain.reports.charts import ChartAxis
 from geartrain.tasks.fashion_mnist import FashionMNIST
 
@@ -27,11 +28,12 @@ PUBLISHED_SEGMENTATION_SPEEDUP = 1.52  # 34 % less time
 
 HOROVOD = "ddp:bucket_size=64MB"
 
-CLUSTER = changed_cluster(
-    "dgx-a100",
-    nodes=[{"device": "a100-sxm4-40gb", "devices_per_node": 4}],
-    topology={"nics": 4, "link": {"bandwidth": "200 Gbit/s"}},
-)
+# The paper's network leaves nothing to hide, so we also predict machines with a single, slower link.
+SLOW_GIGABITS = (1, 2.5, 10, 25, 100)
+LOCAL_SGD = "local_sgd:period=4"
+
+NODES = [{"device": "a100-sxm4-40gb", "devices_per_node": 4}]
+CLUSTER = changed_cluster("dgx-a100", nodes=NODES, topology={"nics": 4, "link": {"bandwidth": "200 Gbit/s"}})
 RECIPE = PaperRecipe(
     title="A CNN on Fashion-MNIST, 3 epochs",
     task=FashionMNIST(),
@@ -70,6 +72,8 @@ def run(lab: Lab) -> Findings:
     first_job = _job(counts[0])
     first = times[f"{counts[0]} GPUs"]
     alone = lab.simulate(first_job.alone(), "single").step_time
+    with lab.stage("predicting slower links"):
+        slow_table, slow_plot = _slower_links(first_job)
     speedup = max(step.speedup for step in times.values())
 
     segmentation = _simulate(lab, replace(first_job, workload=SEGMENTATION, batch=counts[0]))
@@ -95,10 +99,12 @@ def run(lab: Lab) -> Findings:
         tables=[
             _table("Step time of ResNet-50", times),
             _table("Step time of HRNet-OCR", {f"{counts[0]} GPUs": segmentation}),
+            slow_table,
             *outcome.tables(),
         ],
         plots=[
-            BarPlot("Step time of ResNet-50", ChartAxis(title="step time", quantity="time"), bars),
+            slow_plot,
+            BarPlot("Step time on the paper's links", ChartAxis(title="step time", quantity="time"), bars),
             outcome.plot(),
         ],
     )
@@ -110,6 +116,26 @@ def _job(workers: int) -> FullSizeJob:
 
 def _simulate(lab: Lab, job: FullSizeJob) -> _StepTimes:
     return _StepTimes(*(lab.simulate(job, strategy).step_time for strategy in (HOROVOD, BLOCKING_DASO, DASO)))
+
+
+def _slower_links(job: FullSizeJob) -> tuple[ResultTable, LinePlot]:
+    """Predict DASO, DDP and local SGD of the same period, with one slower link for each machine."""
+    rows = []
+    lines: dict[str, list[tuple[float, float]]] = {"DASO": [], "local SGD": []}
+    for gigabits in SLOW_GIGABITS:
+        link = f"{gigabits:g} Gbit/s"
+        cluster = changed_cluster("dgx-a100", nodes=NODES, topology={"nics": 1, "link": {"bandwidth": link}})
+        slow = replace(job, cluster=cluster)
+        ddp = min(step_time(slow, "ddp"), step_time(slow, HOROVOD))
+        daso = _StepTimes(ddp, step_time(slow, BLOCKING_DASO), step_time(slow, DASO))
+        local = step_time(slow, LOCAL_SGD)
+        lines["DASO"].append((gigabits, daso.speedup))
+        lines["local SGD"].append((gigabits, ddp / local))
+        rows.append([link, f"{1e3 * ddp:,.0f}", f"{daso.speedup:.2f}x", f"{ddp / local:.2f}x"])
+    title = f"ResNet-50 on {job.workers} GPUs with slower links"
+    links = ChartAxis(title="Gbit/s per machine", log=True, include_zero=False, ticks=SLOW_GIGABITS)
+    table = ResultTable(title, ["link", "DDP [ms]", "DASO's speedup", "local SGD's speedup"], rows)
+    return table, LinePlot(title, links, ChartAxis(title="predicted speedup over DDP"), lines)
 
 
 def _table(title: str, times: dict[str, _StepTimes]) -> ResultTable:
