@@ -57,9 +57,13 @@ def run(lab: Lab) -> Findings:
     lab.use_seeds(8)  # With three, the result differed between processors.
     outcome = run_recipe(lab, RECIPE)
     for name, method in RECIPE.methods.items():
-        outcome.step_times[name] = step_time(_full_size_job(method.workers or RECIPE.workers), FULL_SIZE_STRATEGY)
+        # One worker only stands in for the exact run, whose batch takes several jobs and an all-reduce in each step.
+        strategy = "ddp" if name == "exact" else FULL_SIZE_STRATEGY
+        jobs = (method.batch or RECIPE.batch) // LOCAL_BATCH
+        outcome.step_times[name] = step_time(_full_size_job(jobs), strategy)
 
     headline = outcome.speedup(lab, "4 jobs", "1 job", 4)
+    outcome.give_equal_time(lab, "4 jobs, plain", "1 job")
     others = [outcome.speedup(lab, "8 jobs", "1 job", (4, 8))]
     for name in ("1 job", "4 jobs"):
         ratios = speedups(outcome.runs[f"{name}, plain"].errors, outcome.runs[name].errors)
