@@ -71,7 +71,8 @@ no interval at the baseline's batch size and learning rate.
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at
 half speed. All methods use the backend's collective algorithms, so none gets a hierarchical all-reduce.
-Parameter servers may use additional nodes, and `switchml` assumes a switch that can sum.
+Parameter servers may use additional nodes, and `switchml` assumes a switch that can sum. It is ranked with the
+exact methods, although it rounds the gradients to integers.
 
 [The papers' pages](papers.md) test the other methods in their own settings, such as PBox with its ten network cards.
 

@@ -1,6 +1,7 @@
 """Generates the table of papers, and a page for each, from the recorded results of their experiments."""
 
 import re
+from collections.abc import Sequence
 from typing import get_args
 
 from geartrain.papers.catalog import recorded_papers
@@ -12,6 +13,7 @@ from geartrain.papers.shared.intervals import CONFIDENCE
 from geartrain.papers.shared.measurement import MeasuredSteps
 from tests import leaderboard_docs, strategy_docs
 from tests.docs.markdown import generated_block, markdown_table
+from tests.paper_findings import fill_in_figures
 
 TITLE_PAPERS = {
     "gear-training": "Gear Training: A new way to implement high-performance model-parallel training",
@@ -23,9 +25,9 @@ INTRODUCTION = """\
 # The 42 papers
 
 The tables put our number beside the paper's, if we could read one. The last column gives the same quantity for the
-nearest simple method in our experiment. Higher is better unless a row says otherwise. Each paper's page explains its
-idea, gives a command to try, and has the other results. To choose a method for your own job, start with the
-[leaderboard](leaderboard.md).
+nearest simple method in our experiment. Higher is better unless a row says otherwise. Each paper's page says in one
+sentence what we found, explains the idea, gives a command to try, and has the other results. To choose a method for
+your own job, start with the [leaderboard](leaderboard.md).
 
 Nothing ran on a GPU, and our tasks are small, so a difference does not refute a paper. Our numbers are of three kinds:
 
@@ -62,9 +64,9 @@ geartrain also has [strategies from other papers](strategies/index.md), such as 
 
 ### Scale models
 
-A scale model is a small job with the paper's ratio of communication to compute, which we fixed before it ran. Four or
-eight real processes train up to 1 MB of linear layers, over
-[emulated links](../research/describe-a-cluster.md#emulate-it). The layers compute,
+A scale model is a small job with the paper's ratio of communication to compute, which we fixed before it ran. Only
+DASO's has slower links, because the paper's leave nothing to hide. Four or eight real processes train up to 1 MB of
+linear layers, over [emulated links](../research/describe-a-cluster.md#emulate-it). The layers compute,
 and then sleep until a slow device would have finished. Each method runs three times. This tests whether our code hides
 or saves the traffic that the paper describes. It does not test learning, the latency of many workers, or the overheads
 of the paper's frameworks: all baselines are our own code, and "Horovod" is `ddp` with larger buckets.
@@ -102,8 +104,8 @@ def overview_page() -> str:
     parts += ["## Surveys and studies", "These report trends, so we show a figure instead of one number."]
     for result in results:
         if result not in methods:
-            claim = f"**Claim:** {result.paper.claim} Our figure is {result.findings.basis}."
-            parts += [f"### {page_link(result)}", with_small_print(claim, sources(result))]
+            claim = with_small_print(f"**Claim:** {result.paper.claim}", sources(result))
+            parts += [f"### {page_link(result)}", claim, f"{finding(result)} Our figure is {result.findings.basis}."]
             if result.measured_steps:
                 parts.append(results_table(["quantity", *ROW_HEADERS], measured_rows(result)))
             parts.append(f"<!-- figure: {result.name} -->")
@@ -120,6 +122,15 @@ def page_link(result: Reproduction) -> str:
 
 def sources(result: Reproduction) -> str:
     return f"*Implemented:* {result.paper.implemented}. *We read:* {lower_first(result.paper.based_on)}"
+
+
+def finding(result: Reproduction) -> str:
+    return fill_in_figures(read_readme(result.name).finding, result)
+
+
+def strategy_links(label: str, names: Sequence[str]) -> str:
+    links = [f"[`{name}`]({strategy_docs.url_of(name, 'reference/papers')})" for name in names]
+    return f"*{label}:* {', '.join(links)}." if links else ""
 
 
 def lower_first(text: str) -> str:
@@ -194,9 +205,9 @@ def scale_model_section(steps: MeasuredSteps) -> list[str]:
 
 
 def evidence_section(result: Reproduction) -> list[str]:
-    """Return a paper's claim, our numbers and the figure."""
+    """Return our numbers and the figure."""
     findings = result.findings
-    parts = [f"**Claim:** {result.paper.claim} Source: {result.paper.claim_source}."]
+    parts = []
     main_rows = measured_rows(result)
     if findings.headline:
         main_rows.insert(0, [quantity(findings.headline), *row_cells(result)])
@@ -217,7 +228,7 @@ def evidence_section(result: Reproduction) -> list[str]:
 def paper_page(result: Reproduction) -> str:
     paper = result.paper
     readme = read_readme(result.name)
-    links = [f"[`{name}`]({strategy_docs.url_of(name, 'reference/papers')})" for name in paper.strategies]
+    untested = readme.untested_strategies
     setting = {
         "Setting": f"{paper.setting}.",
         "Trained": paper.trained,
@@ -229,8 +240,11 @@ def paper_page(result: Reproduction) -> str:
     }
     parts = [
         paper.citation,
+        f"**Claim:** {paper.claim} Source: {paper.claim_source}.",
+        finding(result),
         sources(result),
-        f"*Strategies:* {', '.join(links)}." if links else "",
+        strategy_links("Strategies", [name for name in paper.strategies if name not in untested]),
+        strategy_links("Related, but not in our experiment", untested),
         "## The idea",
         readme.idea,
         "## Try it",

@@ -11,8 +11,9 @@ from collections.abc import Mapping
 
 from geartrain.cli.strategy_description import describe_strategy
 from geartrain.common.parts import part_entry_points
+from geartrain.compare.conformance.claims import Claims
 from geartrain.core.options.fields import option_types
-from geartrain.core.strategy import EFFECT_DESCRIPTIONS
+from geartrain.core.strategy import EFFECT_DESCRIPTIONS, Strategy
 from geartrain.papers.catalog import recorded_papers
 from geartrain.papers.readme import paper_names
 from geartrain.strategies import STRATEGY_REGISTRY
@@ -21,6 +22,8 @@ from tests.docs.markdown import docstring_to_markdown, replace_block
 FOLDER = "reference/strategies"
 SHARED_PAGES = {"hsdp": "fsdp", "zero1": "fsdp", "zero2": "fsdp", "zero3": "fsdp"}
 """The presets that are sections of another strategy's page."""
+FLOAT_TOLERANCE = 1e-5
+"""The most that another order of floating-point sums needs. A strategy that needs more rounds its gradients."""
 NEW_PAGE = """# `{name}`
 
 ```bash
@@ -83,13 +86,31 @@ def names_with_effect(effect: str) -> list[str]:
     return [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind().effect == effect]
 
 
+def rounding_caveat(strategy: Strategy) -> str:
+    """Return a clause for a strategy that searches take for exact, although it matches `ddp` only roughly, or ""."""
+    tolerance = max((claim.tolerance for claim in Claims.of(strategy).equivalences()), default=0)
+    if strategy.effect != "exact" or tolerance <= FLOAT_TOLERANCE:
+        return ""
+    return f"it rounds the gradients, so tests compare its weights with those of `ddp` only within {tolerance:g}"
+
+
+def effect_text(strategy: Strategy) -> str:
+    link = f"[{strategy.effect}](../strategies/index.md#{strategy.effect})"
+    if caveat := rounding_caveat(strategy):
+        return f"slight; {caveat}. Searches and the leaderboard rank it by time alone, as they do {link} strategies"
+    return link
+
+
 def strategy_index() -> str:
     """Return links to all strategies, with one section per effect on learning."""
     parts = []
     for effect, description in EFFECT_DESCRIPTIONS.items():
         links = []
         for name in names_with_effect(effect):
-            links.append(f"- [`{name}`]({url_of(name, FOLDER)}): {STRATEGY_REGISTRY[name].summary}")
+            entry = STRATEGY_REGISTRY[name]
+            caveat = rounding_caveat(entry.kind())
+            summary = f"{entry.summary}. It is only nearly exact: {caveat}" if caveat else entry.summary
+            links.append(f"- [`{name}`]({url_of(name, FOLDER)}): {summary}")
         parts += [f"## {effect.capitalize()}", f"{description.capitalize()}.", "\n".join(links)]
     return "\n\n".join(parts)
 
@@ -110,7 +131,7 @@ def strategy_sections(name: str, heading_level: str) -> str:
         options.append(f"- **`{key}`** ({types[key]}; default `{option['value']}`): {option['meaning']}")
     attachable = "yes" if strategy.requirements.attachable else "no"
     support = [
-        f"- Effect on learning: [{strategy.effect}](../strategies/index.md#{strategy.effect})",
+        f"- Effect on learning: {effect_text(strategy)}",
         f"- Works in [your own loop](../../train/own-loop.md): {attachable}",
         f"- If a worker fails: {info['lost worker']}",
         f"- With another number of workers: {info['resize']}",

@@ -20,6 +20,8 @@ class Readme:
 
     Attributes:
         paper: The claim and the setting.
+        finding: One sentence on what we found. Its page fills in the figures from the record.
+        untested_strategies: Those of `paper.strategies` that the experiment does not run.
         idea: A paragraph that explains the method.
         example: Markdown with the commands that train with the method, or that apply a study's idea.
         when_to_use: A paragraph on the jobs that the method suits, and its limits.
@@ -30,6 +32,8 @@ class Readme:
     """
 
     paper: PaperSetting
+    finding: str
+    untested_strategies: tuple[str, ...]
     idea: str
     example: str
     when_to_use: str
@@ -94,6 +98,8 @@ def _parse(text: str) -> Readme:
     }
     readme = {
         "paper": paper,
+        "finding": sections["What we found"],
+        "untested_strategies": _quoted_names(facts.get("Not in the experiment", "")),
         "idea": sections["The idea"],
         "example": sections["Try it"],
         "when_to_use": sections["When to use it"],

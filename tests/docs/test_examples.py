@@ -65,6 +65,7 @@ EXCEPTIONS = [
     ("train/large-models.md", "torchrun --nnodes 3", "needs three nodes with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
+    ("reference/papers/gen-async.md", "geartrain reproduce", "tests/papers/test_experiments.py runs it"),
     ("reference/papers.md", "python -m", "rewrites a record; test_scale_model.py repeats its runs"),
     ("reference/leaderboard.md", "python -m", "rewrites records; test_leaderboard.py runs it on a copy"),
 ]

@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 import geartrain as gt
-from geartrain.papers.catalog import record_path, recorded_fingerprint, recorded_papers
-from geartrain.papers.readme import paper_names
+from geartrain.papers.catalog import load_experiment, record_path, recorded_fingerprint, recorded_papers
+from geartrain.papers.readme import paper_names, read_readme
 from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.simulator.progress_display import make_progress
 from geartrain.strategies import STRATEGY_REGISTRY
+from geartrain.trainer.run.arguments import resolve_strategy
 from tests.cli.calls import run_cli
 from tests.paper_fingerprints import explain_changes, run_short_form
 from tests.paper_records import encode
@@ -40,7 +41,8 @@ def test_recorded_result_is_current_and_complete(name):
     assert all(estimate.seeds != 1 for estimate in result.findings.estimates)
 
 
-# Ours, the nearest simple baseline's, and the basis. After regenerating a record, check its page and update this.
+# Ours, the nearest simple baseline's, and the basis. After regenerating a record, check that the
+# words of its README's finding and advice still hold, and update this.
 ROWS = {
     "abs-sgd": (1.36, 1, "simulated"),
     "ad-psgd-spectral": (1.05, 1.05, "measured"),
@@ -60,7 +62,7 @@ ROWS = {
     "gen-async": (0.885, 0.887, "measured"),
     "gossipfl": (1.5, 1.86, "simulated"),
     "hybridsgd": (4.85, 2.13, "predicted"),
-    "kaldi-ng-sgd": (2.48, 0, "predicted"),
+    "kaldi-ng-sgd": (2.48, 0.367, "predicted"),
     "manycore-snn": (0.712, 1, "simulated"),
     "msann": (4.57, 3.5, "measured"),
     "msfusion": (1.72, 2.53, "measured"),
@@ -106,10 +108,31 @@ def test_progress_claims_no_total(capsys):
     assert re.findall(r"\d+", capsys.readouterr().err) == ["1", "2"]
 
 
+@pytest.fixture
+def used_strategies(monkeypatch):
+    """The names of the strategies that an experiment trains or times. The probes of a fingerprint do not count."""
+    names = set()
+
+    def spy(owner, attribute, position):
+        original = getattr(owner, attribute)
+
+        def note_and_call(*args, **kwargs):
+            names.add(resolve_strategy(args[position]).name)
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, attribute, note_and_call)
+
+    spy(Lab, "train", 2)
+    spy(FullSizeJob, "spec", 1)
+    spy(load_experiment("gnn-characterization"), "simulate_graph_steps", 2)
+    return names
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", paper_names())
-def test_short_form_runs_and_has_the_recorded_fingerprint(name):
+def test_short_form_runs_its_strategies_and_has_the_recorded_fingerprint(name, used_strategies):
     result, fingerprint = run_short_form(name)
+    assert set(result.paper.strategies) - used_strategies == set(read_readme(name).untested_strategies)
     text = json.dumps(result.as_json(), allow_nan=False)
     assert repr(Reproduction.from_json(text)) == repr(result)
     assert result.plot().chart.to_dict(validate=False)["vconcat"]

@@ -97,10 +97,10 @@ class DeAR(CodecOptions, CheckpointingStrategy):
     group, like an all-reduce. Padding adds less than 4 P bytes to each native collective. Memory: one extra copy of the
     gradients, plus 1/P of a copy with native collectives. Tuning sends 8 bytes to each worker every 5 steps, 10 times.
 
-    Use it if communication takes about as long as compute: what backward cannot hide is hidden by the next forward. If
-    a task's update needs all gradients at once, as with `max_grad_norm` or float16, it still trains correctly, but the
-    all-gathers no longer overlap with forward. Nor do they in your own loop, where it gains nothing over `ddp`. Small
-    first groups expose less communication; large groups save latency.
+    Use it if backward cannot hide the communication: the next forward hides more. Otherwise it can be slower than
+    `ddp`. If a task's update needs all gradients at once, as with `max_grad_norm` or float16, it still trains
+    correctly, but the all-gathers no longer overlap with forward. Nor do they in your own loop, where it gains nothing
+    over `ddp`. Small first groups expose less communication; large groups save latency.
 
     Example:
         >>> str(DeAR(modules_per_bucket=4, exchange="ring"))

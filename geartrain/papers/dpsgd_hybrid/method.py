@@ -73,8 +73,9 @@ class DPSGDHybrid(AccumulationOptions, Strategy):
 
         round = max(period * t_c + 2 M / B, P M / B),    t_c a step, P machines
 
-    Use it for CPU training with several workers per machine and a slow network. Avoid Adam: it normalizes away the
-    weight p, so W workers move W times too far. Longer periods send less, but their deltas are more stale.
+    Use it for CPU training with several workers per machine. Further machines add staleness, which can cancel their
+    gain. Avoid Adam: it normalizes away the weight p, so W workers move W times too far. Longer periods send less, but
+    their deltas are more stale.
 
     Example:
         >>> str(DPSGDHybrid(period=8))

@@ -61,9 +61,9 @@ class GossipFL(DPSGD):
     Here W is the number of workers, alpha the latency of a message, B the link bandwidth, and t_c the compute time of a
     step.
 
-    Use it between many sites with slow links of different bandwidth. Do not use it for few workers on equal links,
-    where models agree better with `local_sgd` for the same number of bytes. Batch-norm statistics stay local until the
-    end. All workers must take the same number of steps.
+    Use it between many sites with slow links of different bandwidth, if none can be a server or traffic is what costs.
+    Do not use it for few workers on equal links, where models agree better with `local_sgd` for the same number of
+    bytes. Batch-norm statistics stay local until the end. All workers must take the same number of steps.
 
     Example:
         >>> str(GossipFL(density=0.1, fast_fraction=1.0))

@@ -59,8 +59,8 @@ class MsANN(Strategy):
     model and sums the levels, so it computes more than one of `ddp`. A third more weights, gradients and optimizer
     state, and two more copies of the weights.
 
-    Use it if neighboring inputs or outputs are correlated, as in signals and images, and the network limits the step
-    time. It saves weight updates and bytes, not compute.
+    Use it only if neighboring inputs or outputs are correlated, as in signals and images, and the network limits the
+    step time. It saves weight updates and bytes, but needs more time to compute.
 
     Example:
         >>> [MsANN(depth=1, coarse_visits=1).resolution_level_at_step(step) for step in range(7)]

@@ -61,8 +61,9 @@ class OneWeirdTrick(CostBasedChoice, Strategy):
     per sample, b N (W - 1) for each linear layer's outputs of N bytes, as much again in backward, and an all-reduce of
     the other layers' gradients. The head and its optimizer state take 1/W of the memory.
 
-    Use it if the head holds most of the parameters, as in AlexNet and VGG, and batches are small. Its traffic grows
-    with W, so it suits one node or a few. It gains nothing for ResNets.
+    Use it if the head holds most of the parameters, as in VGG, and the links are too slow for `ddp` to hide its
+    all-reduce. Otherwise prefer `ddp`. Its traffic grows with W, so it suits one node or a few. It gains nothing for
+    ResNets.
 
     Example:
         >>> str(OneWeirdTrick(exchange="broadcast", update_every_round=True))

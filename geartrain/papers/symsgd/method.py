@@ -68,7 +68,8 @@ class SymSGD(SparseLinearStrategy):
     through the workers in turn, and the last one broadcasts them.
 
     Use it for many classes and dense features, if the model should converge as on one worker. With sparse features,
-    use `asynchronous`. With two classes, one worker is faster than two. If the loss rises, lower `period`.
+    `asynchronous` is its fastest form, but one worker may be faster still. With two classes, one worker is faster than
+    two. If the loss rises, lower `period`.
 
     Example:
         >>> str(SymSGD(combiner="full"))
