@@ -188,7 +188,7 @@ class TensorCollective:
         sends = []
         for peer in peers:
             self._work.on_send(len(data))
-            sends.append(self._mailbox.channel.send(self._layout.positions[peer], self._tag, data))
+            sends.append(self._mailbox.post(self._layout.positions[peer], self._tag, data))
         return sends
 
     def _send_one_way(self, peers: Iterable[int], data: memoryview) -> list[Future[None]]:
@@ -202,7 +202,7 @@ class TensorCollective:
         return to_message(inputs[self._layout.rank])
 
     def _receive(self, peer: int, size: int, *, exact: bool = True) -> Future[memoryview]:
-        return self._mailbox.channel.receive(self._layout.positions[peer], self._tag, size, exact=exact)
+        return self._mailbox.expect(self._layout.positions[peer], self._tag, size, exact=exact)
 
     def _collect(self, own: memoryview, sizes: Mapping[int, int]) -> _Gathering:
         """Return `own` and a message from each rank in `sizes`, in the order of the ranks."""

@@ -7,6 +7,7 @@ A channel delivers a message only to a receive that names its sender. So an empt
 from __future__ import annotations
 
 import hashlib
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -51,27 +52,81 @@ class _Listener:
     arrived: list[int] = field(default_factory=list)
 
 
+class _PhaseThread:
+    """Runs functions in order. Unlike an executor, it still works while Python exits, when a last save may need it."""
+
+    def __init__(self) -> None:
+        self._queue = queue.SimpleQueue[Callable[[], None] | None]()
+        self._thread: threading.Thread | None = None
+        self._lock = threading.Lock()
+        self._is_stopped = False
+
+    def submit(self, function: Callable[[], None]) -> bool:
+        """Return whether `function` will run."""
+        with self._lock:
+            if self._is_stopped:
+                return False
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="collectives", daemon=True)
+                self._thread.start()
+            self._queue.put(function)
+            return True
+
+    def stop(self) -> None:
+        """Wait for the functions that were submitted."""
+        with self._lock:
+            self._is_stopped = True
+            self._queue.put(None)
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        while function := self._queue.get():
+            function()
+            del function  # it holds tensors
+
+
 class Mailbox:
     """One process's end of `channel`, for any number of groups. Peers are positions in the channel.
 
+    The channel's thread must not use the channel, so the later phases of operations run on a thread of their own.
+
     Attributes:
-        phases: Runs the later phases of operations. The channel's thread must not, because they use the channel.
         callbacks: Completes PyTorch's futures. Their callbacks may wait for other operations, as PowerSGD's do.
     """
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
-        self.phases = ThreadPoolExecutor(1, "collectives")
         self.callbacks = ThreadPoolExecutor(_MAX_CALLBACK_THREADS, "callbacks of collectives")
         self._lock = threading.Lock()
         self._listeners: dict[int, _Listener] = {}
         self._queued: deque[tuple[Future[None], int]] = deque()
         self._queued_bytes = 0
+        self._sends: dict[Future[None], int] = {}  # the peer of each unfinished one
+        self._receives: dict[Future[memoryview], int] = {}
+        self._exited: set[int] = set()
+        self._phases = _PhaseThread()
+
+    def post(self, peer: int, tag: int, data: bytes | memoryview) -> Future[None]:
+        """Start sending a message for `expect`."""
+        future = self.channel.send(peer, tag, data)
+        self._sends[future] = peer
+        future.add_done_callback(self._sends.pop)
+        return future
+
+    def expect(self, peer: int, tag: int, size: int, *, exact: bool) -> Future[memoryview]:
+        """See `Channel.receive`. The channel fails if `peer` exits without having sent the message."""
+        future = self.channel.receive(peer, tag, size, exact=exact)
+        self._receives[future] = peer
+        future.add_done_callback(self._receives.pop)
+        if peer in self._exited:
+            self.note_exit(peer)
+        return future
 
     def send(self, peer: int, tag: int, data: memoryview) -> Future[None]:
         """Start sending a message for `receive` or `receive_from_any`."""
-        self.channel.send(peer, ~tag, b"")
-        return self.channel.send(peer, tag, data)
+        self.post(peer, ~tag, b"")
+        return self.post(peer, tag, data)
 
     def receive(self, peer: int, tag: int, max_bytes: int) -> Future[memoryview]:
         """Return the next message from `peer` with `tag`."""
@@ -102,19 +157,26 @@ class Mailbox:
             self._queued_bytes += size
             return True
 
+    def note_exit(self, peer: int) -> None:
+        """Note that all messages of `peer` have arrived, and no more will. A callback of a channel may call this."""
+        self._exited.add(peer)
+        if any(sender == peer and not future.done() for future, sender in self._receives.copy().items()):
+            self.channel.abort(f"rank {peer} has exited, and rank {self.channel.rank} still waits for it")
+
+    def is_delivered(self) -> bool:
+        """Return whether all that was sent has arrived, except at peers that have exited."""
+        return self._exited.issuperset(self._sends.copy().values())
+
     def close(self) -> None:
         """Fail the pending operations. Unless the channel was aborted, peers still get what has been sent."""
         self.channel.close()
-        self.phases.shutdown()
+        self._phases.stop()
         self.callbacks.shutdown(wait=False)
 
     def run_later(self, function: Callable[[], None]) -> None:
-        """Run `function` on the thread of `phases`. Any callback of the channel may call this."""
-        try:
-            self.phases.submit(function)
-        except RuntimeError:  # the mailbox is closed, or the interpreter is exiting
-            self.channel.abort("the process is exiting")
-            function()  # it finds the channel failed, and does not use it
+        """Run a phase of an operation. Any callback of the channel may call this."""
+        if not self._phases.submit(function):
+            function()  # it finds the channel closed, and does not use it
 
     def _claim(self, peer: int, tag: int, max_bytes: int) -> Future[memoryview]:
         """Ask for the next message of `peer`, and take its notice away from the receives from any rank."""
@@ -123,7 +185,7 @@ class Mailbox:
             self.channel.receive(peer, ~tag, 0)
         elif peer in listener.arrived:
             listener.arrived.remove(peer)
-        return self.channel.receive(peer, tag, max_bytes)
+        return self.expect(peer, tag, max_bytes, exact=False)
 
     def _match(self, tag: int) -> None:
         """Give the waiting receives the messages that are announced, and listen for more."""
@@ -146,9 +208,4 @@ class Mailbox:
             with self._lock:
                 self._match(tag)
 
-        try:
-            self.phases.submit(match)
-        except RuntimeError:  # the interpreter is exiting; `close` fails the notices before it stops the thread
-            receives = self._listeners[tag].receives
-            while receives:
-                receives.popleft().future.set_exception(RuntimeError("the process is exiting"))
+        self._phases.submit(match)  # `close` fails the notices before it stops the thread

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.common.progress import progress_count
 from geartrain.network.mailbox import Mailbox
 
 Phases = Generator[Sequence[Future[Any]], None, None]
@@ -29,6 +30,7 @@ class ChannelWork(dist.Work):
     Args:
         outputs: The tensors that it writes.
         timeout: For `wait`, unless that gets its own. When it passes, the channel fails, as gloo's connections do.
+            It starts again while data is moving, because a pool's links may be much slower than a cluster's.
         writes_in_wait: Whether only `wait` and `get_future` write the outputs, instead of the last phase.
 
     Attributes:
@@ -97,12 +99,16 @@ class ChannelWork(dist.Work):
         self._writes.append(partial(write, *arguments))
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        timeout = timeout or self._timeout  # callers in C++ pass zero for none
-        if timeout and not wait([self.done], min(timeout.total_seconds(), threading.TIMEOUT_MAX)).done:
-            channel = self._mailbox.channel
-            reason = f"a {self._kind} of rank {channel.rank} has timed out after {timeout.total_seconds():g} s"
-            channel.abort(reason, is_local=True)
-            raise RuntimeError(channel.error)
+        limit = timeout or self._timeout  # callers in C++ pass zero for none
+        while limit and not self.done.done():
+            progress = progress_count()
+            if wait([self.done], min(limit.total_seconds(), threading.TIMEOUT_MAX)).done:
+                break
+            if timeout or progress_count() == progress:
+                channel = self._mailbox.channel
+                reason = f"the {self._kind} of rank {channel.rank} has timed out after {limit.total_seconds():g} s"
+                channel.abort(reason, is_local=True)
+                raise RuntimeError(channel.error)
         self.done.result()
         self._write_outputs()
         return True

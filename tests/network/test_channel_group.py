@@ -2,6 +2,7 @@
 
 import random
 import threading
+import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
@@ -261,6 +262,18 @@ def test_a_lost_rank_fails_the_futures_and_receives(make_ranks):
     for waited in (future, receive):
         with pytest.raises(RuntimeError, match="rank 2 is lost"):
             waited.wait()
+
+
+def test_waiting_for_a_rank_that_has_exited_is_an_error(make_ranks):
+    ranks = make_ranks([0, 1])
+    first, second = ranks.groups
+    second.send([torch.ones(1)], 0, 0)
+    while not ranks.mailboxes[1].is_delivered():
+        time.sleep(0.001)
+    ranks.mailboxes[0].note_exit(1)
+    first.recv([torch.zeros(1)], 1, 0).wait()
+    with pytest.raises(RuntimeError, match="rank 1 has exited, and rank 0 still waits for it"):
+        first.allreduce([torch.ones(1)]).get_future().wait()
 
 
 def test_a_timeout_fails_all_ranks(make_ranks):
