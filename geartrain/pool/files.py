@@ -81,7 +81,8 @@ class FileSource:
                 content=FileContent(sha256=hash_file(path), size=status.st_size), changed_ns=status.st_ctime_ns
             )
         self.hashes[str(path)] = known
-        self._contents.setdefault(known.content.sha256, path)
+        if not isinstance(self._contents.get(known.content.sha256), bytes):  # an earlier path may be gone
+            self._contents[known.content.sha256] = path
         return known.content
 
 
@@ -208,11 +209,14 @@ class FileCache:
 
 def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
     """Copy a job's files into `folder`, which must be empty."""
-    for name, content in manifest.files.items():
+    # Oldest first, so that the times of folders, and of creation, have about the same order.
+    for name, content in sorted(manifest.files.items(), key=lambda item: manifest.modified_ns.get(item[0], 0)):
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(cache.path(content), path)  # not a link, since the script may change it
         path.chmod(0o755 if content.is_executable else 0o644)
+        if name in manifest.modified_ns:
+            os.utime(path, ns=(manifest.modified_ns[name],) * 2)
 
 
 async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -63,8 +63,8 @@ class Launcher:
         self._resume = resume
         seeds = JobSeeds.create(self._record_file.read().seed_to_resume(self._request) if resume else None)
         self._manifest = shipment.create_manifest(self._source, seeds)
-        content = self._source.add_bytes(self._manifest.encode())
-        self._offer = JobOffer(id=random_id(), manifest=content)
+        self._manifest_content = self._source.add_bytes(self._manifest.encode())
+        self._offer = JobOffer(id=random_id(), manifest=self._manifest_content)
 
         self._is_alone = False
         self._fixed_job: FixedJob | None = None
@@ -204,21 +204,29 @@ class Launcher:
         main = JobMachine(id=random_id(), user=self._invite.user, name=self._invite.machine_name, workers=workers)
 
         async def offer(fixed: FixedOffer) -> None:
-            await self._renew_offer(self._offer.replace(fixed=fixed, has_ended=False))
+            await self._renew_offer(self._offer.replace(fixed=fixed, manifest=self._manifest_content, has_ended=False))
 
         services = JobServices(
             connection=self._connection,
             offer=offer,
             start=lambda ranks: self._start(command, self._environment(folder, None), ranks),
+            renew_files=self._renew_files,
             say=self._say,
         )
         supervisor = Supervisor(main, kind, request.nodes, request.min_nodes, time.monotonic())
         self._fixed_job = FixedJob(supervisor, kind, folder / "invite", services)
         return await self._fixed_job.run()
 
+    def _renew_files(self) -> None:
+        """Offer the files as they are now. It may take long, so it runs in a thread while the offers go on."""
+        shipment = self._shipment.renewed()
+        if shipment is not self._shipment:
+            self._manifest = shipment.create_manifest(self._source, self._manifest.seeds)
+            self._manifest_content = self._source.add_bytes(self._manifest.encode())
+
     def _environment(self, folder: Path, end_file: Path | None) -> dict[str, str]:
         environment = os.environ | script_environment(os.environ, end_file=end_file, strategy=self._request.strategy)
-        environment.update(self._record_file.script_variables())
+        environment.update(self._record_file.script_variables() | self._shipment.job_variables)
         environment.update(self._manifest.seeds.variables(folder / f"starts-{random_id()}"))
         if self._resume:
             environment[RESUME_VARIABLE] = "1"

@@ -32,7 +32,7 @@ from geartrain.pool.files import FileCache, unpack
 from geartrain.pool.fixed.messages import Attempt, RankAssignment
 from geartrain.pool.logs import LogService
 from geartrain.pool.machine_folder import MachineFolder
-from geartrain.pool.messages import JobOffer, Manifest
+from geartrain.pool.messages import FileContent, JobOffer, Manifest
 from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python, is_python
 from geartrain.pool.server import pool_folder
 
@@ -58,6 +58,7 @@ class _Job:
     Attributes:
         launcher: The user whose subject has carried the offer.
         ranks: This machine's part, once it has taken up the job as a fixed one.
+        received: The manifest of the working folder. The offer gets another when a program starts again.
     """
 
     offer: JobOffer
@@ -66,6 +67,7 @@ class _Job:
     last_heard: float
     task: asyncio.Task[None] | None = None
     ranks: RanksReport | None = None
+    received: FileContent | None = None
 
     @property
     def attempt(self) -> Attempt | None:
@@ -279,8 +281,9 @@ class Machine:
         return None
 
     async def _receive(self, job: _Job, folder: Path) -> Manifest:
+        job.received = job.offer.manifest
         try:
-            manifest = Manifest.model_validate_json(await self._cache.read(job.offer.manifest))
+            manifest = Manifest.model_validate_json(await self._cache.read(job.received))
         except ValidationError as error:
             raise RunError("the job was refused: {}", error.errors()[0]["msg"]) from None
         missing = self._cache.missing(manifest.files)
@@ -319,8 +322,12 @@ class Machine:
         self._report = MachineReport()
         last_exit = job.ranks.last_exit
         while (attempt := job.attempt) is None or (last_exit is not None and last_exit.attempt_id == attempt.id):
+            if job.received != job.offer.manifest:
+                break
             await asyncio.sleep(_POLL_SECONDS)
         job.report_ranks(is_ready=False)
+        if attempt is None or job.received != job.offer.manifest:  # an attempt that has begun waits for its ranks
+            return
         self._report = MachineReport(state="training")
         assignment = RankAssignment(kind=kind, attempt=attempt, invite_file=self._folder / "invite")
         try:

@@ -39,6 +39,7 @@ class Manifest(Message):
         command: Runs in the folder with the files. A first word "python" stands for the machine's own interpreter.
         environment: The variables that the user has asked to send.
         strategy: Replaces `auto`.
+        modified_ns: The times of some files, by which a program may choose its newest checkpoint.
     """
 
     command: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -46,6 +47,7 @@ class Manifest(Message):
     environment: dict[str, str] = Field(default_factory=dict)
     strategy: str | None = None
     seeds: JobSeeds = JobSeeds()
+    modified_ns: dict[str, int] = Field(default_factory=dict)
 
     @property
     def secret_values(self) -> list[str]:

@@ -34,6 +34,7 @@ class Shipment:
         command: `node_command` with the paths of other machines, and without the secrets that no variable sends.
         secret_arguments: Names each argument from which a secret was removed.
         outputs: See `FileSelection`.
+        job_variables: Internal environment variables, which the main node's processes need too.
 
     Raises:
         ConfigurationError: If there are too many files, or something that the request names is missing.
@@ -44,6 +45,7 @@ class Shipment:
             if name not in os.environ:
                 raise ConfigurationError("cannot send the variable {!r}, because it is not set; give its name", name)
         self.request = request
+        self.job_variables: dict[str, str] = {}
         self.variables = {name: os.environ[name] for name in request.variables}
         self._arguments = redact_arguments(node_command, kept=self.variables.values())
         self.secret_arguments = [
@@ -59,6 +61,7 @@ class Shipment:
         if record.open_run is not None:
             self.outputs = self.find_outputs(record, self.record_file.path.stat().st_mtime_ns + _LAST_SAVE_NS)
         self.selection = self._select_files(self.outputs)
+        self._add_checkpoints(self.selection)
         self.selection.check_size()
         self.search = SecretSearch(record.searched)
         self.selection.hold_back_secrets(self.search)
@@ -69,10 +72,14 @@ class Shipment:
         return Manifest(
             command=tuple(self.command),
             files=source.add_files(self.selection.files, self._known_hashes),
-            environment=self.variables,
+            environment=self.variables | self.job_variables,
             strategy=self.request.strategy,
             seeds=seeds,
         )
+
+    def renewed(self) -> Shipment:
+        """Return what a fixed job sends when it starts again."""
+        return self
 
     def find_outputs(self, record: LastRunRecord, until_ns: float = math.inf) -> dict[str, int]:
         """Return the record's `outputs`, with those that its open run has written by `until_ns`."""
@@ -101,6 +108,9 @@ class Shipment:
         elif self.secret_arguments:
             advice.append(f"a secret argument was {REDACTED}; `geartrain run --env NAME` sends it if NAME holds it")
         return advice
+
+    def _add_checkpoints(self, selection: FileSelection) -> None:
+        """geartrain's own jobs get their state from the main node, so they add none."""
 
     def _select_files(self, outputs: dict[str, int]) -> FileSelection:
         include, exclude = self.request.include, self.request.exclude

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import sys
 from contextlib import suppress
+from itertools import takewhile
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -29,10 +30,13 @@ HELP_EPILOG = (
     "geartrain run sft.py --lr 3e-4\n\n"
     "geartrain run --dry-run sft.py\n\n"
     "geartrain run --resume\n\n"
+    "geartrain run --nodes 2 ddp_train.py\n\n"
     "geartrain run --include data --env HF_TOKEN -- uv run train.py"
 )
 
 _TRAIN = ["geartrain", "train"]
+
+_RANK_LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate", "deepspeed", "mpirun")
 
 _LOCAL_TRAIN_FLAGS = ("--out", "--resume", "--workers", "--device", "--micro-batch", "--log-to")
 """The flags of `train` that concern only the machine on which they are given."""
@@ -65,6 +69,10 @@ def run(
     min_nodes: Annotated[
         int | None, typer.Option(metavar="N", help="Pause training while there are fewer machines, with this one.")
     ] = None,
+    nodes: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, help="Run a program written for torchrun on N machines, with this one."),
+    ] = None,
     workers: WorkersFlag = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="List what would be sent, and what is held back and why. Run nothing.")
@@ -90,6 +98,7 @@ def run(
         "variables": env or None,
         "num_workers": workers,
         "min_nodes": min_nodes,
+        "nodes": nodes,
     }
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     if command:
@@ -128,9 +137,13 @@ def _launch(request: RunRequest, *, resume: bool) -> int:
 
 def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]:
     """Return the command of this machine, and what the others get."""
+    from geartrain.pool.programs.shipment import ProgramShipment
     from geartrain.pool.shipment import Shipment
 
     _check_command(request.command)
+    if request.nodes is not None and not request.is_own_command:
+        _check_program(request)
+        return request.command, ProgramShipment(request, request.command)
     command = request.command
     node_command = request.command
     if command[:2] == _TRAIN:
@@ -163,16 +176,31 @@ def _show_shipment(shipment: Shipment, *, as_json: bool) -> None:
 
 
 def _check_command(command: list[str]) -> None:
-    from geartrain.pool.environment import END_FILE_VARIABLE
+    from geartrain.pool.environment import END_FILE_VARIABLE, FIXED_JOB_VARIABLE
 
     program = command[0]
-    if END_FILE_VARIABLE in os.environ:
+    if END_FILE_VARIABLE in os.environ or FIXED_JOB_VARIABLE in os.environ:
         raise ConfigurationError("this command is already part of a job on the pool, and cannot start another")
     if program.endswith(".py"):
         if not os.path.isfile(program):
             raise ConfigurationError("there is no script {!r}", program)
     elif command[:2] != _TRAIN and shutil.which(program) is None:
         raise ConfigurationError("{!r} is neither a Python file nor a program on the PATH", program)
+
+
+def _check_program(request: RunRequest) -> None:
+    if request.strategy is not None or request.min_nodes > 1:
+        raise ConfigurationError(
+            "--nodes runs a program as torchrun would, so --strategy and --min-nodes do not apply; leave them out"
+        )
+    for word in takewhile(lambda word: not word.endswith(".py"), request.command):
+        if os.path.basename(word) in _RANK_LAUNCHERS:
+            raise ConfigurationError(
+                "--nodes starts the ranks itself, in place of {}; write `geartrain run --nodes {} SCRIPT [ARGS]`\n"
+                "  each machine starts one rank for each GPU, or as many as its --workers says",
+                word,
+                request.nodes,
+            )
 
 
 def _train_command(request: RunRequest, resume: bool) -> list[str]:

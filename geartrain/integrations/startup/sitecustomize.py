@@ -1,6 +1,7 @@
 """Python imports this file at its start under `geartrain run`, in the script and in every interpreter that it starts.
 
 When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged`.
+In a program written for torchrun, `init_process_group` is redirected to `geartrain.pool.programs.rank` instead.
 When `random`, NumPy or PyTorch is imported, its global generator is seeded; see `geartrain.pool.seeds`.
 Nothing else is imported before a method is called. The interpreter may be an old one, without geartrain.
 An import never fails here: if a release lacks one of the methods, the other handlers refuse to train with it.
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _HANDLERS = "geartrain.integrations.unchanged"
+_PROGRAM_HANDLERS = "geartrain.pool.programs.rank"
 
 _LIGHTNING_METHODS = {"fit": "lightning.fit_with_lightning", "save_checkpoint": "lightning.save_with_lightning"}
 _TRAINER_METHODS = {
@@ -31,6 +33,10 @@ _TRAINER_METHODS = {
 """For each module, the methods of its class `Trainer` and their handlers."""
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
+_GROUP_MODULE = "torch.distributed.distributed_c10d"
+
+_IS_PROGRAM = "GEARTRAIN_PROGRAM" in os.environ
+_PATCHED_MODULES = (_GROUP_MODULE, _OPTIMIZER_MODULE) if _IS_PROGRAM else (*_TRAINER_METHODS, _OPTIMIZER_MODULE)
 
 _RANDOM_MODULES = ("random", "numpy.random", "torch")
 _seeds: dict[str, int] = {}  # of those that have not been imported yet
@@ -73,8 +79,15 @@ def _seed(module: Any) -> None:
         module.seed(seed)
 
 
+def _note_start() -> None:
+    """Tell `geartrain.pool.programs.rank` which folder to mirror, and from when on its files are the program's."""
+    import time
+
+    os.environ.setdefault("GEARTRAIN_PROGRAM_START", f"{time.time_ns()}:{os.getcwd()}")
+
+
 def _handler(path: str) -> Any:
-    module_name, _, name = f"{_HANDLERS}.{path}".rpartition(".")
+    module_name, _, name = f"{_PROGRAM_HANDLERS if _IS_PROGRAM else _HANDLERS}.{path}".rpartition(".")
     try:
         module = sys.modules.get(module_name) or importlib.import_module(module_name)
     except (ImportError, SyntaxError) as error:
@@ -86,7 +99,7 @@ def _handler(path: str) -> Any:
     return getattr(module, name)
 
 
-def _redirect(owner: type, method: str, handler: str) -> None:
+def _redirect(owner: Any, method: str, handler: str) -> None:
     import functools
 
     original = getattr(owner, method)
@@ -104,7 +117,11 @@ def _patch(module: Any) -> None:
             _seed(module)
         return
     if module.__name__ == _OPTIMIZER_MODULE:
-        module.register_optimizer_step_pre_hook(lambda *_: _handler("plain_loops.check_optimizer_step")())
+        check = "check_optimizer_step" if _IS_PROGRAM else "plain_loops.check_optimizer_step"
+        module.register_optimizer_step_pre_hook(lambda *_: _handler(check)())
+        return
+    if module.__name__ == _GROUP_MODULE:
+        _redirect(module, "init_process_group", "init_process_group")
         return
     trainer = getattr(module, "Trainer", None)
     for method, handler in _TRAINER_METHODS[module.__name__].items():
@@ -116,7 +133,7 @@ class _PatchingFinder:
     """Lets the other finders find a module, and patches it once it has been executed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in _TRAINER_METHODS and name != _OPTIMIZER_MODULE and name not in _seeds:
+        if name not in _PATCHED_MODULES and name not in _seeds:
             return None
         finders: list[Any] = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
         specs = (finder.find_spec(name, path, target) for finder in finders[finders.index(self) + 1 :])
@@ -149,8 +166,12 @@ def _import_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
-    if os.environ.get("GEARTRAIN_JOIN") and os.environ.get("GEARTRAIN_MAIN") != "1":
+    is_other_node = os.environ.get("GEARTRAIN_JOIN") and os.environ.get("GEARTRAIN_MAIN") != "1"
+    if is_other_node or (_IS_PROGRAM and os.environ.get("GROUP_RANK", "0") != "0"):
         os.environ["WANDB_MODE"] = "disabled"  # scripts start their tracker first, and this machine has no key
-    _choose_seeds()
+    if _IS_PROGRAM:  # its ranks get no common seed, with which they would all draw the same batches
+        _note_start()
+    else:
+        _choose_seeds()
     sys.meta_path.insert(0, _PatchingFinder())
     _import_hidden_sitecustomize()

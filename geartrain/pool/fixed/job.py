@@ -29,12 +29,14 @@ class JobServices:
     Attributes:
         offer: Publishes the job's offer once.
         start: Runs a process of the command with each of these environments, and passes on signals to them.
+        renew_files: Makes the offer's files those that the next attempt needs.
         say: Shows a line to the user.
     """
 
     connection: PersistentConnection
     offer: Callable[[FixedOffer], Awaitable[None]]
     start: Callable[[list[dict[str, str]]], AbstractContextManager[ScriptProcesses]]
+    renew_files: Callable[[], None]
     say: Callable[[str], None]
 
 
@@ -63,6 +65,10 @@ class FixedJob:
                 code = await self._watch(attempt, ranks)
             if code is not None:
                 return code
+            renewal = asyncio.create_task(asyncio.to_thread(self._services.renew_files))
+            while not renewal.done():
+                await self._pause(None)
+            renewal.result()
 
     async def _wait_for_machines(self) -> Attempt:
         begin = time.monotonic()
@@ -107,6 +113,8 @@ class FixedJob:
                     ranks.kill()
                     self._report_failure(failure)
                     return 1
+        if code == 0 and self._kind == "program":
+            return await self._wait_for_others(attempt, ranks)
         if code == 0 or ranks.was_signalled:
             return code
         for _ in range(round(_NEWS_SECONDS / _POLL_SECONDS)):
@@ -119,6 +127,14 @@ class FixedJob:
         if self._kind == "program" and (failure := supervisor.find_failure()):  # its ranks do not share their errors
             self._report_failure(failure)
         return code
+
+    async def _wait_for_others(self, attempt: Attempt, ranks: ScriptProcesses) -> int:
+        """As under torchrun, a program has succeeded only if all its ranks have."""
+        while not (self._supervisor.have_others_exited() or ranks.was_signalled or self._find_loss()):
+            await self._pause(attempt)
+        if failure := self._supervisor.find_failure():
+            self._report_failure(failure)
+        return int(failure is not None)
 
     def _find_loss(self) -> str | None:
         return self._supervisor.find_loss(time.monotonic(), self._services.connection.unbroken_seconds())

@@ -143,6 +143,10 @@ class Supervisor:
                 return f"{machine.name} failed: {ended.error}"
         return None
 
+    def have_others_exited(self) -> bool:
+        """Return whether the ranks on all other machines have ended."""
+        return all(ended is not None for _, _, ended in self._others())
+
     def note_loss(self, now: float) -> None:
         """Note that the attempt was stopped after a loss."""
         if now - self._changed_time > _HEALTHY_SECONDS:

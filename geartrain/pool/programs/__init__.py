@@ -1,0 +1,1 @@
+"""Runs programs written for torchrun as fixed jobs: `geartrain run --nodes`."""

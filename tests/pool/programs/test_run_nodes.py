@@ -1,0 +1,80 @@
+"""`geartrain run --nodes`, with a pool of real processes. torchrun on one disk is the reference."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from geartrain.runtime.launch.loopback import LOOPBACK_ENV
+from tests.pool.machines import PATIENCE, Machines
+
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(400)]
+
+PROGRAM = Path(__file__).with_name("resumable_program.py")
+
+
+@pytest.fixture(scope="module")
+def pool(tmp_path_factory):
+    with Machines(tmp_path_factory.mktemp("programs")) as machines:
+        machines.add("main", "guest", "--address", "127.0.0.1")
+        machines.add("main", "pc1", "--launch")
+        yield machines
+
+
+@pytest.fixture
+def project(pool):
+    shutil.rmtree(pool.folder("main"))
+    shutil.copy(PROGRAM, pool.folder("main") / "train.py")
+    return pool.folder("main")
+
+
+def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tmp_path):
+    (project / ".gitignore").write_text("state/\nprivate.csv\n")
+    (project / "private.csv").write_text("stays here")
+
+    first = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 4, "--kill-at", 2)
+    assert "the process on pc1 was killed" in first.output and "first step: 2" in first.output
+    second = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 6)
+    assert "first step: 4" in second.output and "before the job" not in first.output + second.output
+
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", PROGRAM, "--steps=6"]
+    subprocess.run(command, cwd=tmp_path, env=os.environ | LOOPBACK_ENV, check=True, timeout=PATIENCE)
+    for name in ("model", "generator-1"):
+        actual, expected = (torch.load(folder / "state" / name) for folder in (project, tmp_path))
+        torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    main, other = (json.loads((project / f"report-{rank}.json").read_text()) for rank in range(2))
+    assert "pc1-pool" in other["folder"] and "private.csv" not in other["files"]
+    assert main["random"] != other["random"]
+
+
+def test_the_error_of_another_rank_is_shown(pool, project):
+    command = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 4, "--fail-at", 1, code=1)
+    assert "pc1 failed: ValueError: a bad sample" in command.output
+
+
+def test_a_rank_that_fails_last_fails_the_job(pool, project):
+    (project / "late.py").write_text(
+        "import os, sys, time\nrank = int(os.environ['RANK'])\ntime.sleep(rank)\nsys.exit(rank)"
+    )
+    assert "pc1 failed: exit code 1" in pool.run("main", "run", "--nodes", 2, "late.py", code=1).output
+
+
+def test_a_script_without_a_group_is_stopped(pool, project):
+    (project / "alone.py").write_text("import torch\ntorch.optim.SGD([torch.ones(1)]).step()\nopen('trained', 'w')")
+    command = pool.run("main", "run", "--nodes", 2, "alone.py", code=1)
+    assert "trains without having called `init_process_group`" in command.output
+    assert not (project / "trained").exists()
+
+
+def test_a_machine_without_launch_is_left_out(pool, project):
+    command = pool.start("main", "run", "--nodes", 3, "train.py").wait_for("waiting for 1 more machine")
+    command.process.terminate()
+    command.process.wait(PATIENCE)
+    assert "guest cannot take part, because a program for torchrun unpickles" in command.output
+    assert "lets guest run code on all the other machines" in command.output
