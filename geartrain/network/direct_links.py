@@ -24,7 +24,7 @@ from geartrain.network.chunks import NUM_LANES, frame_sender
 from geartrain.network.connection import PersistentConnection
 from geartrain.network.interfaces import LOOPBACK, own_ip_addresses
 from geartrain.network.invite import MAX_HOSTS, is_loopback
-from geartrain.network.link import PORTS, Link, LinkContext, LinkEvents
+from geartrain.network.link import PORTS, DirectLink, LinkContext, LinkEvents
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Greeting(Message):
 
 
 @dataclass
-class _Peer:
+class _LinkedPeer:
     """A worker with which this one shares a channel. The times are those of `DirectLinks._now`.
 
     Attributes:
@@ -82,7 +82,7 @@ class _Peer:
     resumes_at: float = 0.0
     pause: float = 1.0
     generation: int = 0
-    link: Link | None = None
+    link: DirectLink | None = None
     own_offer: LinkOffer | None = None
     greeting: Greeting | None = None
 
@@ -103,10 +103,10 @@ class DirectLinks:
         self._send_greeting = greet
         self._keys = zmq.curve_keypair()
         self._context: LinkContext | None = None
-        self._peers: dict[bytes, _Peer] = {}
+        self._peers: dict[bytes, _LinkedPeer] = {}
         self._now = 0.0  # counted in ticks, since this process may be frozen
 
-    def link_to(self, worker: bytes) -> Link | None:
+    def link_to(self, worker: bytes) -> DirectLink | None:
         """Return the link to a worker, if it is open."""
         peer = self._peers.get(worker)
         return peer.link if peer is not None and peer.link is not None and peer.link.is_open else None
@@ -114,7 +114,7 @@ class DirectLinks:
     def meet(self, worker: bytes) -> None:
         """Try to have a link to `worker` from now on, provided that it shares a channel with this one."""
         if worker not in self._peers and worker in self._transfers.peers():
-            self._peers[worker] = _Peer(used_at=self._now)
+            self._peers[worker] = _LinkedPeer(used_at=self._now)
             self._greet(worker)
 
     def handle_greeting(self, worker: bytes, greeting: Greeting) -> None:
@@ -191,7 +191,7 @@ class DirectLinks:
         events = LinkEvents(on_open=partial(self._on_open, worker), on_frame=partial(self._on_frame, worker))
         key = z85.encode(bytes.fromhex(greeting.key))
         peer = self._peers[worker]
-        peer.link = Link(
+        peer.link = DirectLink(
             self._context, key, LOOPBACK if is_local else "*", events, is_leader=self._transfers.id < worker
         )
         peer.greeting = greeting.replace(offer=None)
@@ -200,7 +200,7 @@ class DirectLinks:
         peer.own_offer = LinkOffer(hosts=addresses, port=peer.link.port, num_connections=1 + num_bulk)
         self._greet(worker)
 
-    def _dial_if_offered(self, peer: _Peer, greeting: Greeting) -> None:
+    def _dial_if_offered(self, peer: _LinkedPeer, greeting: Greeting) -> None:
         assert peer.link is not None and peer.own_offer is not None and peer.greeting is not None
         offer = greeting.offer
         if offer is None or peer.greeting.offer is not None:
@@ -223,7 +223,7 @@ class DirectLinks:
         logger.debug("No direct link to %s: %s", worker.hex(), reason)
         peer = self._peers[worker]
         if peer.link is not None and peer.link.seconds > _MAX_PAUSE_SECONDS:
-            peer.pause = _Peer.pause
+            peer.pause = _LinkedPeer.pause
         peer.resumes_at = self._now + peer.pause
         peer.pause = min(2 * peer.pause, _MAX_PAUSE_SECONDS)
         self._close_link(worker, peer.generation + 1)

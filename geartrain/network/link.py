@@ -96,7 +96,7 @@ class LinkEvents:
     on_frame: Callable[[bytes, memoryview], None]
 
 
-class Link:
+class DirectLink:
     """One side of a link. It begins to listen at once, and raises `zmq.ZMQBaseError` if it lacks descriptors.
 
     Args:
