@@ -35,7 +35,7 @@ from geartrain.pool.overview import PoolStatus, describe_pool
 from geartrain.pool.roster import PoolSummary, read_roster, summarize_pool
 from geartrain.pool.server import JobServer, pool_folder
 
-_POLL_SECONDS = 0.1
+_POLL_SECONDS = 0.02
 _UNREACHABLE_SECONDS = 8.0
 _TIMEOUT_SECONDS = 30.0
 
