@@ -37,7 +37,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.distributed.tensor import DTensor
 
 from geartrain.checkpoint.dcp_metadata import DCP_METADATA_FILE, check_checkpoint_complete, read_dcp_metadata
-from geartrain.checkpoint.dcp_storage import FolderReader, FolderWriter
+from geartrain.checkpoint.dcp_storage import FolderWriter, read_shards
 from geartrain.checkpoint.files import STAGING_DIR, folder_checksums, rank_folder
 from geartrain.checkpoint.serialization import (
     STATE_FILE,
@@ -504,9 +504,7 @@ def load_placeholder_tensors(folder: Path, state: Mapping[str, Any], template: M
         loaded = _map_tensors(state, allocate)
         planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
         planner.set_up_planner(targets, metadata)
-        reader = FolderReader(folder)
-        reader.set_up_storage_reader(metadata, is_coordinator=False)
-        reader.read_data(planner.create_local_plan(), planner).wait()
+        read_shards(folder, metadata, planner)
     return loaded
 
 

@@ -12,16 +12,11 @@ from weakref import WeakKeyDictionary
 import torch
 
 from geartrain.core.context import Context
-from geartrain.core.control_plane import (
-    ControlPlane,
-    CoordinationLog,
-    CoordinationMessage,
-    dump_value,
-    load_value,
-)
+from geartrain.core.control_plane import ControlPlane, CoordinationLog, CoordinationMessage
 from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.log_spill import LogSpill
+from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _NO_TIMEOUT = timedelta(days=365)
@@ -129,7 +124,7 @@ class RealControlPlane(ControlPlane):
         return log
 
     def send_value(self, key: str, value: Any) -> None:
-        data = dump_value(value)
+        data = encode_message(value)
         starts = range(0, len(data), _MAX_VALUE_BYTES)
         for index, start in enumerate(starts):
             self._value_store.set(f"{key}/{index}", data[start : start + _MAX_VALUE_BYTES])
@@ -144,7 +139,7 @@ class RealControlPlane(ControlPlane):
         data = b"".join(store.get(part) for part in keys)
         for part in (key, *keys):
             store.delete_key(part)
-        return load_value(data)
+        return decode_message(data)
 
     def fetch_add(self, name: str, amount: int) -> int:
         return int(self._value_store.add(name, amount)) - amount
