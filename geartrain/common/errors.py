@@ -131,6 +131,10 @@ class StrategyError(ConfigurationError, ValueError):
     """Raised for an invalid strategy string or option."""
 
 
+class NeedsFixedJobError(StrategyError):
+    """Raised for a training that cannot be an elastic job. `geartrain train --pool` then starts a fixed one."""
+
+
 class IncompatibleComponents(StrategyError):
     """Raised when components of a strategy cannot be combined. The message lists those that can."""
 

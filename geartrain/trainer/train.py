@@ -17,7 +17,7 @@ from geartrain.attach.pool_script import (
     has_open_job,
     is_started_by_join,
 )
-from geartrain.checkpoint.disks import SHARED_DISK, Disks, shared_storage_error
+from geartrain.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 from geartrain.common.errors import ConfigurationError
@@ -56,8 +56,9 @@ from geartrain.trainer.run.device import select_device
 from geartrain.trainer.run.epochs import steps_of_epochs
 from geartrain.trainer.run.execute import LEFT_EARLY_WARNING, OUTPUT_NAMES, execute
 from geartrain.trainer.run.extensions import preflight_check
+from geartrain.trainer.run.fixed_job import use_pool_as_launcher
 from geartrain.trainer.run.initial_weights import with_weights_of_first_node
-from geartrain.trainer.run.node_disks import find_disks, share_best_checkpoint, share_newest_checkpoint
+from geartrain.trainer.run.node_disks import find_storage, share_best_checkpoint, share_newest_checkpoint
 from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.preparation import checkpoint_retention
 from geartrain.trainer.run.rank_agreement import agree_on_runs
@@ -94,6 +95,7 @@ def train(config: TrainConfig) -> RunResult:
     if config.join is not None and not config.main and config.steps is None and config.epochs is None:
         config = replace(config, steps=1)  # until the main node tells the length
     options = RunOptions.for_training(config)
+    use_pool_as_launcher()
     with join_launch(config.timeout, config.engine) as launch, ExitStack() as stack:
         if config.engine != "simulated" and not launch.is_launched:
             stack.enter_context(remember_module_settings())
@@ -204,12 +206,15 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             check_can_compile(device)
 
     disks = SHARED_DISK
+    remote_ranks: tuple[int, ...] = ()
     if options.out is not None or options.keep_model:
-        disks = find_disks(launch, options.out)
-    if disks.are_separate and run.workers < launch.size:
-        raise shared_storage_error(f"only {run.workers} of the {launch.size} processes are workers with a replica")
+        disks, remote_ranks = find_storage(launch, options.out, run.workers)
 
     with ExitStack() as stack:
+        if remote_ranks and options.out is not None:
+            from geartrain.runtime.launch.remote_folder import share_folder  # slow to import
+
+            options = replace(options, out=stack.enter_context(share_folder(launch, options.out, remote_ranks)))
         if disks.is_leader(launch.rank):
             stack.enter_context(
                 output_folder(options.out, OUTPUT_NAMES, resume=options.resume, overwrite=options.overwrite)
@@ -261,7 +266,7 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
         if _needs_preflight_check(task, run.strategy):
             checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
             startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
-        yield run, options, replace(startup, disks=disks).with_notes(*strategy_notes)
+        yield run, options, replace(startup, disks=disks, remote_ranks=remote_ranks).with_notes(*strategy_notes)
 
 
 def _batch_to_validate(run: BaseRun, options: RunOptions) -> int:

@@ -147,6 +147,7 @@ FLAGS = {
         "--main",
         "--lr-scale",
         "--micro-batch",
+        "--nodes",
         "--out",
         "--overwrite",
         "--pool",

@@ -117,12 +117,13 @@ def run(
     raise typer.Exit(_launch(request, resume=resume))
 
 
-def train_on_pool(arguments: list[str]) -> int:
+def train_on_pool(arguments: list[str], nodes: int | None) -> int:
     """Run `geartrain train` with these arguments on the pool, and return its exit code."""
     from geartrain.pool.run_record import RunRequest
 
-    own = [argument for argument in _without_flags(arguments, ("--config",)) if argument != "--pool"]
-    return _launch(RunRequest(command=[*_TRAIN, *own]), resume=False)  # the file's options are among the arguments
+    own = [argument for argument in _without_flags(arguments, ("--config", "--nodes")) if argument != "--pool"]
+    # The file's options are among the arguments.
+    return _launch(RunRequest(command=[*_TRAIN, *own], nodes=nodes), resume=False)
 
 
 def _launch(request: RunRequest, *, resume: bool) -> int:

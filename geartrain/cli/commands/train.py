@@ -21,10 +21,11 @@ from geartrain.cli.errors import ARGUMENTS_KEY, reject_engine_under_launcher, ru
 from geartrain.cli.flags import JsonFlag, training_flag
 from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.cli.startup import import_at_startup
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, NeedsFixedJobError
 from geartrain.common.parts import part_entry_points
 from geartrain.common.storage import exists
 from geartrain.common.usercode.trust_policy import trust_command_line_scripts
+from geartrain.pool.environment import FIXED_JOB_VARIABLE, NEEDS_FIXED_JOB_CODE, is_started_by_pool
 from geartrain.trainer.run.config import OPTION_SPECS, TrainManyConfig
 
 HELP_EPILOG = (
@@ -85,10 +86,14 @@ def train(
         str | None, _typer_option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")
     ] = None,
     pool: Annotated[bool, typer.Option("--pool", help="Let the machines of your pool help, as in `run`.")] = False,
+    nodes: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, help="With --pool, wait for this many machines, and train on exactly those."),
+    ] = None,
     as_json: JsonFlag = False,
     **options: Any,
 ) -> None:
-    """Train a task with one strategy, on this machine or under torchrun or srun, and save the model.
+    """Train a task with one strategy, on this machine, a pool, or under torchrun or srun, and save the model.
 
     Exit code 1 if the training failed, 2 if the request is invalid, 75 after SIGTERM or SIGUSR1, 130 after Ctrl-C.
     """
@@ -103,20 +108,37 @@ def train(
     if pool:
         if options["join"] is not None or options["main"] is not None:
             raise ConfigurationError("--pool makes this machine the main node of its pool; leave out --join and --main")
-        raise typer.Exit(train_on_pool(context.meta[ARGUMENTS_KEY]))
+        raise typer.Exit(train_on_pool(context.meta[ARGUMENTS_KEY], nodes))
+    if nodes is not None:
+        raise ConfigurationError("--nodes counts the machines of a pool; add --pool")
     import_at_startup("geartrain.trainer.train")
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.core.results.run_result import RunResult
-    from geartrain.trainer.run.resume import describe_interruption
+    from geartrain.trainer.run import fixed_job
+    from geartrain.trainer.run.resume import CHECKPOINT_DIR, describe_interruption
+
+    fixed_job.use_pool_as_launcher()
 
     def command() -> Any:
         reject_engine_under_launcher(options["engine"])
         if sys.stderr.isatty():  # a pretrained model takes long to reach the progress bar
             print_notes("Loading and checking the task...")
         function = _select_train_or_train_many(task, layer_groups)
-        return function(**options, out=folder, resume=resume is not None, progress=True)
+        arguments = {**options, "out": folder, "resume": resume is not None}
+        if fixed_job.is_in_fixed_job():
+            arguments = fixed_job.arguments_of_attempt(arguments, CHECKPOINT_DIR)
+            if "RANK" in os.environ:  # --workers has counted the processes of this machine
+                arguments["workers"] = None
+        try:
+            return function(**arguments, progress=True)
+        except NeedsFixedJobError:
+            if not is_started_by_pool():
+                raise
+            return None
 
     def show(result: Any) -> int:
+        if result is None:  # the other machines just wait for the fixed job
+            return 0 if _is_helper(options) else NEEDS_FIXED_JOB_CODE
         if as_json:
             print_json(result.as_json())
         elif isinstance(result, RunResult):
@@ -141,7 +163,9 @@ def train(
 
 
 def _is_helper(options: dict[str, Any]) -> bool:
-    """Return whether this launch is a node of an elastic job other than the main one, and so needs no folder."""
+    """Return whether this launch is a node of a job other than the main one, and so needs no folder."""
+    if FIXED_JOB_VARIABLE in os.environ:
+        return os.environ.get("GROUP_RANK", "0") != "0"
     is_main = os.environ.get("GEARTRAIN_MAIN") == "1" if options["main"] is None else options["main"]
     return bool(options["join"] or os.environ.get("GEARTRAIN_JOIN")) and not is_main
 

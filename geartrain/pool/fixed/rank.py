@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 from functools import cache
 
@@ -29,6 +30,7 @@ class PoolRank:
         self.size = len(self.nodes)
         self._addresses = [self._address(other) for other in range(self.size)]
         self._client = Client(Invite.load(assignment.invite_file), self._addresses[rank], "worker")
+        self._pid = os.getpid()
         self._channels: list[Channel] = []
         channel = self.channel("store")
         self.store: dist.Store = serve_store(channel) if rank == 0 else RemoteStore(channel)
@@ -60,6 +62,8 @@ class PoolRank:
 
     def close(self) -> None:
         """Deliver what has been sent, and disconnect."""
+        if os.getpid() != self._pid:  # a forked child, such as a loader's worker
+            return
         for channel in self._channels:
             channel.close()
         self._client.close()
@@ -70,4 +74,6 @@ def pool_rank() -> PoolRank:
     """Return the connection of this process, which a pool has started as a rank of a fixed job."""
     assignment = RankAssignment.of_process()
     assert assignment is not None, "the caller has seen the variable"
-    return PoolRank(assignment, int(os.environ["RANK"]))
+    rank = PoolRank(assignment, int(os.environ["RANK"]))
+    atexit.register(rank.close)
+    return rank

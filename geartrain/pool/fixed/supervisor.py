@@ -90,12 +90,13 @@ class Supervisor:
         return sorted(heard.name for heard in self._heard.values() if _is_online(heard, now) and self._is_barred(heard))
 
     def _choose(self, now: float) -> list[str]:
-        """Return the users of the other machines: those of the last attempt, and then those with the most memory."""
+        """Return the users of the other machines: those of the last attempt, then those with a GPU, by memory."""
         before = [] if self.attempt is None else [machine.user for machine in self.attempt.machines]
 
-        def precedence(user: str) -> tuple[float, int, str]:
+        def precedence(user: str) -> tuple[float, bool, int, str]:
             position = before.index(user) if user in before else math.inf
-            return position, -(self._heard[user].report.description.memory or 0), user
+            description = self._heard[user].report.description
+            return position, description.device == "CPU", -(description.memory or 0), user
 
         users = [user for user, heard in self._heard.items() if _is_online(heard, now) and self._can_help(heard)]
         return sorted(users, key=precedence)[: None if self._wanted is None else max(self._wanted, self._fewest) - 1]

@@ -11,11 +11,12 @@ import os
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, TypeVar
 
 from geartrain.common import errors
@@ -23,6 +24,7 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, RankFail
 from geartrain.common.options import Option
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.runtime.launch.launcher_env import detect_launcher
+from geartrain.runtime.launch.links import RunLinks
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.launch.node_discovery import LaunchTopology, configure_network_interfaces, rendezvous_processes
@@ -74,6 +76,8 @@ class LaunchedJob:
         timeout: Seconds to wait for the other processes at an exchange.
         is_broken: Whether the processes are out of step, so that this one can only exit.
         liveness: Watches the heartbeats of the other processes, if there are any.
+        open_links: On a pool, returns the links of a run, given its name and its processes.
+        locate: Turns a path that another process has sent into one of this process; see `share_folder`.
     """
 
     def __init__(self, topology: LaunchTopology | None = None, store: Any = None, timeout: float | None = None) -> None:
@@ -85,6 +89,8 @@ class LaunchedJob:
         self.timeout = timeout
         self.is_broken = False
         self.liveness: LivenessMonitor | None = None
+        self.open_links: Callable[[str, Sequence[int]], RunLinks] | None = None
+        self.locate: Callable[[Path], Path] = lambda path: path
         self._last_transfer = 0.0
         self._num_exchanges = 0
         self._awaited_rank = 0
@@ -94,6 +100,11 @@ class LaunchedJob:
     def is_launched(self) -> bool:
         """Whether a launcher has started this process, which then is one rank of each run."""
         return self.topology is not None
+
+    @property
+    def is_on_pool(self) -> bool:
+        """Whether the launcher is a pool, whose machines have neither a common network nor a common disk."""
+        return self.open_links is not None
 
     def check_size(self, num_workers: int, num_services: int) -> None:
         """Raise `ConfigurationError` unless the launcher has started a process for each rank of a run."""
@@ -276,7 +287,7 @@ class LaunchedJob:
 
     def _read(self, name: str) -> Any:
         self.store.wait([self._key(name)], _FOREVER)
-        return decode_message(self._read_bytes(name))
+        return decode_message(self._read_bytes(name), self.locate)
 
     def _read_bytes(self, name: str) -> bytes:
         chunks = []

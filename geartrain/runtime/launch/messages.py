@@ -6,6 +6,7 @@ Unlike a pickle, a message cannot name a function, import a module or call a con
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
@@ -30,18 +31,23 @@ def encode_message(value: Any) -> bytes:
     return dump_tagged_json(value, _encode_object)
 
 
-def decode_message(data: bytes) -> Any:
-    """Parse the output of `encode_message`. Tensors arrive on the CPU. Raises `RunError` if `data` is invalid."""
+def decode_message(data: bytes, locate: Callable[[Path], Path] = lambda path: path) -> Any:
+    """Parse the output of `encode_message`. Tensors arrive on the CPU. Raises `RunError` if `data` is invalid.
+
+    Args:
+        locate: Turns a path of the sender into one of this process.
+    """
     decoders = {
         "$tensor": _decode_tensor,
+        "$sparse": lambda parts: torch.sparse_coo_tensor(*parts, check_invariants=True),
         "$array": lambda tensor: tensor.numpy()[()],
         "$dtype": _DTYPES.__getitem__,
-        "$path": parse_location,
+        "$path": lambda text: locate(parse_location(text)),
         "$record": lambda parts: _decode_record(*parts),
     }
     try:
         return load_tagged_json(data, decoders)
-    except (ValueError, AttributeError, SafetensorError) as error:
+    except (ValueError, AttributeError, RuntimeError, SafetensorError) as error:
         raise RunError(
             f"a message from another rank is invalid: {error}\n"
             "  all ranks must make the same calls, with the same version of geartrain"
@@ -49,6 +55,9 @@ def decode_message(data: bytes) -> Any:
 
 
 def _encode_object(value: Any) -> dict[str, Any]:
+    if isinstance(value, torch.Tensor) and value.is_sparse:
+        value = value.detach().coalesce()
+        return {"$sparse": [value.indices(), value.values(), list(value.shape)]}
     if isinstance(value, torch.Tensor):
         tensor = value.detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
         return {"$tensor": safetensors.torch.save({"value": tensor})}

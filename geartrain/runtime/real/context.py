@@ -24,6 +24,7 @@ from geartrain.core.context import BackgroundTask, Context, NodeSemaphore, Queue
 from geartrain.core.datagrams import DatagramEndpoint
 from geartrain.core.trace.rank_log import Span
 from geartrain.runtime.launch.control_plane import RealControlPlane
+from geartrain.runtime.launch.links import RunLinks
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 
@@ -153,6 +154,7 @@ class RankConfig:
         make_store: Returns the run's store under a prefix, on a new connection. Required by `Trainer` and datagrams.
         exit_with_error: Terminates the rank with an error from any thread. Does not return.
         on_step: Called with the index of each step as it begins.
+        links: Replace UDP, if the launcher has its own.
     """
 
     rank: int
@@ -167,6 +169,7 @@ class RankConfig:
     exit_with_error: Callable[[BaseException], None]
     on_step: Callable[[int], None]
     make_store: Callable[[str], Any] = _raise_store_unavailable
+    links: RunLinks | None = None
 
 
 class RealContext(Context):
@@ -265,6 +268,8 @@ class RealContext(Context):
 
         name = f"datagrams-{self._num_datagrams}"
         self._num_datagrams += 1
+        if self._config.links is not None:
+            return self._config.links.datagrams(name, self.recorder, size)
         return RealDatagrams(name, self._config.make_store(name), self.recorder, self.rank, self.world_size, size)
 
     def tensor_shared_within_node(self, like: Tensor, *, whole_machine: bool = False) -> Tensor:

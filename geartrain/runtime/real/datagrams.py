@@ -15,17 +15,16 @@ import os
 import select
 import socket
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from geartrain.common.os_features import IS_LINUX, has_netlink, require_posix
-from geartrain.core.datagrams import DatagramEndpoint, Packets
-from geartrain.core.trace.rank_log import CommOp
+from geartrain.core.datagrams import Packets
 from geartrain.runtime.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
+from geartrain.runtime.real.recorded_datagrams import RecordedDatagrams
 from geartrain.runtime.real.udp import PacketSocket
 
 _SOCKET_BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
@@ -42,10 +41,9 @@ _RETRY_DELAY = 1e-4
 _IP_UDP_HEADER_BYTES = 28
 _BUFFERED_PACKETS = 512  # the most that one `receive` returns; chosen
 _MAX_COALESCE_DELAY = 2e-3  # seconds; chosen
-_LOG_MERGE_WINDOW = 0.05  # seconds within which sends outside operations are one entry of the log; chosen
 
 
-class RealDatagrams(DatagramEndpoint):
+class RealDatagrams(RecordedDatagrams):
     """`DatagramEndpoint` implementation over a UDP socket.
 
     Args:
@@ -60,9 +58,7 @@ class RealDatagrams(DatagramEndpoint):
 
     def __init__(self, name: str, store: Any, recorder: RankLogRecorder, rank: int, world_size: int, size: int) -> None:
         require_posix("a strategy that sends datagrams")
-        self._name = name
-        self._recorder = recorder
-        self._rank = rank
+        super().__init__(name, recorder, rank)
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sock.setblocking(False)
         interface = os.environ.get("GLOO_SOCKET_IFNAME", LOOPBACK_INTERFACE).split(",")[0]
@@ -84,19 +80,6 @@ class RealDatagrams(DatagramEndpoint):
         self._writable = select.poll()
         self._readable.register(self._sock, select.POLLIN)
         self._writable.register(self._sock, select.POLLOUT)
-        self._operation: CommOp | None = None
-        self._last: CommOp | None = None
-        self._num_operations = self._num_sends = 0
-
-    def send(self, targets: Sequence[int], packets: Packets) -> None:
-        if not len(packets) or not targets:
-            return
-        self._recorder.wait_for_device()
-        op = self._operation or self._standalone_send_op(packets.nbytes)
-        op.nbytes += packets.nbytes * len(targets)
-        op.messages += len(packets) * len(targets)
-        for target in targets:
-            self._send(target, packets)
 
     def _send(self, target: int, packets: Packets) -> None:
         """Send `packets`, retrying while the socket or link is full and dropping them on timeout."""
@@ -113,27 +96,11 @@ class RealDatagrams(DatagramEndpoint):
                 self._writable.poll(1000 * _SEND_TIMEOUT)
                 time.sleep(_RETRY_DELAY)
 
-    def _standalone_send_op(self, size: int) -> CommOp:
-        """Return the log entry for packets sent outside any collective. Sends in quick succession share one entry."""
-        now = self._recorder.now()
-        op = self._last
-        if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.task_name != self._recorder.task_name:
-            key = (self._name, "d", self._rank, self._num_sends)
-            op = self._last = CommOp(key, "send", 0, 0, now, self._recorder.task_name, (self._rank,), size, done=now)
-            self._num_sends += 1
-            self._log_op(op)
-        op.done = now
-        return op
-
-    def _log_op(self, op: CommOp) -> None:
-        if self._recorder.recording:
-            self._recorder.spill_if_due()
-            self._recorder.log.ops.append(op)
-
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
         num_received = self._drain_socket(0)
         if not num_received:
-            self._wait_for_packets(deadline)
+            with self._waiting(deadline) as seconds:
+                self._readable.poll(None if seconds is None else 1000 * seconds)
             num_received = self._drain_socket(0)
         if 0 < num_received < preferred_count and self._rate * _MAX_COALESCE_DELAY > 1:
             time.sleep(min(_MAX_COALESCE_DELAY, (preferred_count - num_received) / self._rate))
@@ -155,30 +122,6 @@ class RealDatagrams(DatagramEndpoint):
         self._recorder.arrivals += num_received
         self._rate += (num_received / max(now - self._rate_updated_at, 1e-6) - self._rate) / 4
         self._rate_updated_at = now
-
-    def _wait_for_packets(self, deadline: float | None) -> None:
-        recorder = self._recorder
-        remaining = None if deadline is None else max(0.0, deadline - recorder.now())
-        timeout = None if remaining is None or remaining == float("inf") else 1000 * remaining
-        if recorder.task_name:  # Waits in background tasks are too frequent to log.
-            recorder.wait_for_device()
-            self._readable.poll(timeout)
-            recorder.on_thread_unblocked()
-            return
-        with recorder.record_blocked_time("datagrams", self._operation.key if self._operation is not None else None):
-            self._readable.poll(timeout)
-
-    @contextmanager
-    def operation(self, kind: str, size: int, ranks: Sequence[int]) -> Iterator[None]:
-        recorder = self._recorder
-        recorder.wait_for_device()
-        key = (self._name, "c", self._num_operations)
-        self._num_operations += 1
-        self._operation = op = CommOp(key, kind, 0, 0, recorder.now(), recorder.task_name, tuple(ranks), size)
-        self._log_op(op)
-        yield
-        self._operation = None
-        op.done = recorder.now()
 
     def close(self) -> None:
         self._sock.close()

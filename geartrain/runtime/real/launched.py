@@ -24,6 +24,7 @@ from geartrain.core.sync.requests import saves_on_preemption
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.trace.rank_log import RankLog, RunRecord
 from geartrain.runtime.launch.launch import LaunchedJob
+from geartrain.runtime.launch.links import RunLinks
 from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.runtime.launch.preemption import save_when_signalled
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
@@ -97,7 +98,8 @@ class LaunchedEngine:
         prefix = launch.new_prefix()
         begin = time.monotonic()
         try:
-            self._run_rank(main, layout, prefix, outcome)
+            with self._open_links(prefix, ranks) as links:
+                self._run_rank(main, layout, prefix, outcome, links)
         except GeartrainError as error:
             if not launch.is_broken:  # all ranks have ended, as after a loss of NaN
                 record = self._gather_record(outcome, begin)
@@ -106,6 +108,21 @@ class LaunchedEngine:
             raise
         gc.collect()  # hooks form cycles with the model, whose memory the caller needs back
         return self._gather_record(outcome, begin)
+
+    @contextmanager
+    def _open_links(self, name: str, ranks: Sequence[int]) -> Iterator[RunLinks | None]:
+        """Yield the launcher's own links, if it has any. As with gloo, the others notice if this rank gives up."""
+        launch = self._launch
+        if launch.open_links is None or launch.rank not in ranks:
+            yield None
+            return
+        links = launch.open_links(name, ranks)
+        try:
+            yield links
+        except BaseException as error:
+            links.close(str(error) or f"rank {launch.rank} was interrupted")
+            raise
+        links.close(None)
 
     def _gather_record(self, outcome: RankOutcome, begin: float) -> RunRecord:
         outcomes = self._launch.gather(outcome)
@@ -120,7 +137,14 @@ class LaunchedEngine:
             interrupted="SIGINT" if is_interrupted else None,
         )
 
-    def _run_rank(self, main: Callable[[Context], Any], layout: RankLayout, prefix: str, outcome: RankOutcome) -> None:
+    def _run_rank(
+        self,
+        main: Callable[[Context], Any],
+        layout: RankLayout,
+        prefix: str,
+        outcome: RankOutcome,
+        links: RunLinks | None,
+    ) -> None:
         """Fill in `outcome`, and return when all ranks have ended."""
         launch = self._launch
         recorder = RankLogRecorder(outcome.log)
@@ -137,7 +161,9 @@ class LaunchedEngine:
                 if saves_on_preemption(main):
                     signals = stack.enter_context(save_when_signalled(connect(), layout.num_workers, watchdog.fail))
                 if outcome.log.role != _IDLE:
-                    rank = open_rank(layout, outcome.log.rank, connect, recorder, exit_with_error=watchdog.fail)
+                    rank = open_rank(
+                        layout, outcome.log.rank, connect, recorder, exit_with_error=watchdog.fail, links=links
+                    )
                     ctx = stack.enter_context(rank)
                     stack.callback(self._close_rank, ctx)
                     # All have just left a barrier, which aligns the machines. The ranks of one share its clock.

@@ -2,13 +2,14 @@
 
 Two worlds share one store under different prefixes. The default group has only the workers, as user code expects. The
 context's `everyone` group also has the services. Groups use NCCL if their ranks have CUDA devices, and gloo otherwise.
+On a pool, they use its links instead.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,11 +20,13 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.torch_compat import make_gloo_group, make_nccl_group, make_prefix_store
 from geartrain.common.torch_compat.object_collectives import serialize_objects_with
-from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
+from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs, temporary_process_groups
+from geartrain.common.torch_compat.replaced_backends import replaced_backends
 from geartrain.core.context import Context
 from geartrain.core.task.rng import including_generator_of
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.cuda_timestamps import DeviceTimestamps
+from geartrain.runtime.launch.links import RunLinks
 from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT, GROUP_TIMEOUT
@@ -85,6 +88,7 @@ def open_rank(
     *,
     exit_with_error: Callable[[BaseException], None],
     on_step: Callable[[int], None] = lambda step: None,
+    links: RunLinks | None = None,
 ) -> Iterator[RealContext]:
     """Connect to the other ranks, and yield this one's context once all are ready.
 
@@ -95,6 +99,7 @@ def open_rank(
         connect_store: Returns a new connection to a store that only this run uses.
         recorder: The caller sets its time origin inside the block.
         exit_with_error, on_step: See `RankConfig`.
+        links: Carry all groups, in place of gloo and NCCL.
     """
     size = len(layout.roles)
     num_workers = layout.num_workers
@@ -107,6 +112,8 @@ def open_rank(
     def make_group(name: str, ranks: Sequence[int], gloo: bool = False) -> dist.ProcessGroup | None:
         if rank not in ranks:
             return None
+        if links is not None:
+            return make_rank_group(links.group(name, ranks), recorder, name, ranks, num_workers, None)
         # Groups with a CPU rank carry only point-to-point messages, which go through the host.
         cuda = not gloo and all(layout.devices[member] is not None for member in ranks)
         make = make_nccl_group if cuda else make_gloo_group
@@ -122,6 +129,8 @@ def open_rank(
         stack.enter_context(temporary_process_groups())
         stack.enter_context(serialize_objects_with(encode_message, decode_message))
         log_all_process_groups(recorder, through_host="tagged")
+        if links is not None:
+            stack.enter_context(_groups_on_links(links, recorder, store, rank, num_workers))
 
         workers = None
         if rank < num_workers:
@@ -131,7 +140,7 @@ def open_rank(
                 layout.backend, store=worker_store, rank=rank, world_size=num_workers, timeout=GROUP_TIMEOUT
             )
             workers = dist.group.WORLD
-        if isinstance(workers, RecordingGroup) and device.type == "cuda":
+        if isinstance(workers, RecordingGroup) and device.type == "cuda" and links is None:
             connect_nccl(workers, device)
         everyone = make_group("everyone", range(size))
         assert everyone is not None, "every rank belongs to the world group"
@@ -149,6 +158,7 @@ def open_rank(
             make_store=lambda name: make_prefix_store(connect_store(), name),
             exit_with_error=exit_with_error,
             on_step=on_step,
+            links=links,
         )
         ctx = RealContext(config, recorder, workers, everyone)
         stack.enter_context(use_script_context(ctx))
@@ -157,6 +167,17 @@ def open_rank(
             yield ctx
         finally:
             ctx.shutting_down = True
+
+
+def _groups_on_links(
+    links: RunLinks, recorder: RankLogRecorder, store: Any, rank: int, num_workers: int
+) -> AbstractContextManager[None]:
+    """Return a context in which PyTorch's own functions create recorded groups on `links`."""
+
+    def create(group: ProcessGroupArgs) -> dist.ProcessGroup:
+        return RecordingGroup(links.group(group.name, group.ranks), recorder, group.name, group.ranks, "all")
+
+    return replaced_backends(create, lambda *_: (store, rank, num_workers))
 
 
 def run_main(main: Callable[[Context], Any], ctx: RealContext) -> Any:

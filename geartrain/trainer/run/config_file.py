@@ -14,6 +14,7 @@ from geartrain.common.input_files import read_toml
 from geartrain.common.storage import is_remote
 from geartrain.core.strategy import Strategy
 from geartrain.network.invite import INVITE_PREFIX
+from geartrain.runtime.launch.launch import current_launch
 from geartrain.tasks.registry import is_registered
 from geartrain.trainer.run.config import TrainConfig, option_values
 from geartrain.trainer.run.run import BaseRun
@@ -39,6 +40,8 @@ def format_config(config: TrainConfig, run: BaseRun) -> str:
     if not isinstance(values["task"], str) and run.task is not None and is_registered(run.task):
         values["task"] = run.subject
 
+    if current_launch(run.engine).is_on_pool:  # there, the option counts only this machine's workers
+        del values["workers"]
     if INVITE_PREFIX in str(values["join"]):  # the invite is a secret, unlike its path
         del values["join"]
     if not values.get("join") or not values["main"]:

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +71,7 @@ from geartrain.trainer.run.callbacks import RunCallbacks, relay_from_first_worke
 from geartrain.trainer.run.choice import format_choice
 from geartrain.trainer.run.config_file import CONFIG_FILE
 from geartrain.trainer.run.extensions import hint_notes
+from geartrain.trainer.run.fixed_job import note_output_begun
 from geartrain.trainer.run.learning import (
     loss_warnings,
     no_improvement_warnings,
@@ -121,7 +123,7 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         backend = stack.enter_context(backend_type.open(run, options))
         folder = options.out
         if folder is None and options.keep_model:
-            folder = _temporary_folder(launch, startup.disks, stack)
+            folder = _temporary_folder(launch, startup, stack)
         setup = describe_run(run, options, backend, "train")
         callbacks = stack.enter_context(closing(RunCallbacks(run, options, backend)))
         with launch.together(), report_user_errors():
@@ -129,15 +131,21 @@ def execute(run: BaseRun, options: RunOptions, startup: Startup, backend_type: t
         result = result.replace(notes=(*result.notes, *backend.notes()))
         saved = launch.on_rank_zero(lambda: callbacks.finish(save_result(result, options, logs)))
         with launch.together():  # all must have read a temporary folder before it is deleted
+            if launch.rank in startup.remote_ranks:
+                return saved.with_model(ModelOnFirstNode()).with_best_model(ModelOnFirstNode())
             return with_models(saved, run.training_task(), options, folder)
 
 
-def _temporary_folder(launch: LaunchedJob, disks: Disks, stack: ExitStack) -> Path:
+def _temporary_folder(launch: LaunchedJob, startup: Startup, stack: ExitStack) -> Path:
     """Return a private folder that the processes of this disk share, until its leader's `stack` closes."""
-    if not disks.are_separate:
-        return shared_temporary_folder(launch, stack)
-    name = _on_leader(launch, disks, lambda: stack.enter_context(tempfile.TemporaryDirectory(prefix=".geartrain-")))
-    return _checked_temporary_folder(name)
+    temporary = partial(tempfile.TemporaryDirectory, prefix=".geartrain-")
+    name = _on_leader(launch, startup.disks, lambda: stack.enter_context(temporary()))
+    folder = Path(name) if launch.rank in startup.remote_ranks else _checked_temporary_folder(name)
+    if not startup.remote_ranks:
+        return folder
+    from geartrain.runtime.launch.remote_folder import share_folder  # slow to import
+
+    return stack.enter_context(share_folder(launch, folder, startup.remote_ranks))
 
 
 def _on_leader(launch: LaunchedJob, disks: Disks, function: Callable[[], str]) -> str:
@@ -366,6 +374,7 @@ def begin_output(options: RunOptions, startup: Startup) -> None:
         remove_outputs(options.out, [*_HISTORY_NAMES, TENSORBOARD_DIR])
     if startup.config_file is not None:
         write_files_atomically({options.out / CONFIG_FILE: startup.config_file.encode(errors="replace")})
+    note_output_begun()
 
 
 def run_ranks(

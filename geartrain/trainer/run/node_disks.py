@@ -63,6 +63,19 @@ def find_disks(launch: LaunchedJob, out: Path | None) -> Disks:
     return Disks(tuple(leaders), attempt)
 
 
+def find_storage(launch: LaunchedJob, out: Path | None, num_workers: int) -> tuple[Disks, tuple[int, ...]]:
+    """Return the disks on which a run saves, and the processes that must save through rank 0 instead.
+
+    They must on a pool, whose other machines keep nothing, and if some of them hold no replica, as a server does not.
+    """
+    if launch.topology is not None and launch.is_on_pool and not (out is not None and is_remote(out)):
+        return SHARED_DISK, tuple(rank for rank, machine in enumerate(launch.topology.machine_by_rank) if machine)
+    disks = find_disks(launch, out)
+    if num_workers < launch.size:
+        return SHARED_DISK, tuple(rank for rank in range(launch.size) if disks.leader(rank) != 0)
+    return disks, ()
+
+
 def _find_first_visible(launch: LaunchedJob, out: Path, token: str, writers: Sequence[int]) -> list[Any]:
     """Let each of `writers` create a file, and return for each process the first writer whose file it sees."""
     markers = {rank: out / f".rank-{rank}-{token}" for rank in writers}

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
-from geartrain.common.errors import ConfigurationError, UnitError
+from geartrain.common.errors import ConfigurationError, NeedsFixedJobError, UnitError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.storage import is_in_memory, is_remote, parse_location, reject_url
@@ -226,7 +226,10 @@ class RunOptions(TrainingOptions):
                 Option("epochs"),
             )
         if run.task is not None:
-            check_can_join(run.strategy, run.task, run.workers)
+            try:
+                check_can_join(run.strategy, run.task, run.workers)
+            except ConfigurationError as error:
+                raise NeedsFixedJobError(*error.args) from None
         if self.micro_batch is not None:
             self._check_integer("micro_batch")
         Invite.load(self.join)

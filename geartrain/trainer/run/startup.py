@@ -16,6 +16,7 @@ class Startup:
         checkpoint: The checkpoint to resume from; see `with_resume_point`.
         resumes_own_state: See `CheckpointConfig`.
         disks: Which processes of the launch see the same output folder.
+        remote_ranks: The processes that reach it through rank 0 instead; see `share_folder`.
         notes: What to show before the run, and to keep with its result.
         warnings: What qualifies the result's first line; see `RunResult.warnings`.
         config_file: The text of the config file that repeats the training, if one is saved.
@@ -24,6 +25,7 @@ class Startup:
     checkpoint: CheckpointMetadata | None = None
     resumes_own_state: bool = False
     disks: Disks = SHARED_DISK
+    remote_ranks: tuple[int, ...] = ()
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     config_file: str | None = None

@@ -63,10 +63,10 @@ def _saved_bytes(folder: Path) -> int:
 
 
 class ModelOnFirstNode:
-    """The `ModelSource` of a node that has only some stages of a pipeline."""
+    """The `ModelSource` of a node that has only some stages of a pipeline, or that saves through rank 0."""
 
     def load(self) -> nn.Module:
-        raise ConfigurationError("this node has only its own pipeline stages; use the model on the node of rank 0")
+        raise ConfigurationError("this node does not have the whole model; use the model on the node of rank 0")
 
     def save(self, folder: Path) -> None:
         self.load()

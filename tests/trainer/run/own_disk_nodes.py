@@ -68,10 +68,13 @@ def resume():
 
 def layouts():
     results = {}
-    for strategy in ("fsdp", "parameter_server"):
-        with pytest.raises(ConfigurationError) as refused:
-            train(strategy, "aabb", strategy, 6)
-        results[strategy] = str(refused.value)
+    with pytest.raises(ConfigurationError) as refused:
+        train("fsdp", "aabb", "fsdp", 6)
+    results["fsdp"] = str(refused.value)
+    train("server", "aabb", "parameter_server", 6, batch=6)
+    results["server"] = summary(train("server", "aacc", "parameter_server", 12, batch=6))
+    results["whole server"] = summary(train("whole server", ["shared"] * 4, "parameter_server", 12, batch=6))
+    train("temporary", "aabb", "parameter_server", 2, batch=6, out=None, resume=False, checkpoint_every=0)
     results["whole"] = summary(train("whole", ["shared"] * 4, "ddp", 12))
     sharded = "parallel:dp_replicate=2,dp_shard=2"
     train("sharded", "aabb", sharded, 6)

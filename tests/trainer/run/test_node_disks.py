@@ -117,9 +117,10 @@ def test_a_stage_that_is_killed_during_a_save_leaves_a_common_checkpoint(tmp_pat
 @pytest.mark.slow
 def test_what_needs_shared_storage_is_refused_and_the_rest_trains(tmp_path):
     results = launch(tmp_path, "layouts", num_hosts=4)
-    for strategy in ("fsdp", "parameter_server"):
-        assert "do not share a folder" in results[strategy]
-        assert not list_checkpoints(tmp_path / strategy / "a" / "run" / "checkpoints")
+    assert "do not share a folder" in results["fsdp"]
+    assert not list_checkpoints(tmp_path / "fsdp" / "a" / "run" / "checkpoints")
+    assert results["server"] == {"resumed_from": 6, "losses": results["whole server"]["losses"]}
+    torch.testing.assert_close(weights(tmp_path / "server" / "a"), weights(tmp_path / "whole server" / "shared"))
     assert results["sharded replicas"]["resumed_from"] == 6
     assert results["sharded replicas"]["losses"] == pytest.approx(results["whole"]["losses"], rel=1e-5)
     assert results["sharded stages"]["resumed_from"] == 6
