@@ -58,6 +58,7 @@ nav:
       - train/operations.md
       - train/tasks.md
       - train/clusters.md
+      - train/fixed-jobs.md
       - train/large-models.md
       - train/model-parallelism.md
       - train/item-encoders.md

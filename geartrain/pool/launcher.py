@@ -28,7 +28,7 @@ from geartrain.pool.environment import ALONE_VARIABLE, NEEDS_FIXED_JOB_CODE, RES
 from geartrain.pool.files import FileSource
 from geartrain.pool.fixed.job import FixedJob, JobServices
 from geartrain.pool.fixed.messages import FixedKind, FixedOffer, JobMachine
-from geartrain.pool.fixed.supervisor import Supervisor
+from geartrain.pool.fixed.supervisor import JobSupervisor
 from geartrain.pool.history import report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
 from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python
@@ -213,7 +213,7 @@ class Launcher:
             renew_files=self._renew_files,
             say=self._say,
         )
-        supervisor = Supervisor(main, kind, request.nodes, request.min_nodes, time.monotonic())
+        supervisor = JobSupervisor(main, kind, request.nodes, request.min_nodes, time.monotonic())
         self._fixed_job = FixedJob(supervisor, kind, folder / "invite", services)
         return await self._fixed_job.run()
 

@@ -210,7 +210,8 @@ class Machine:
             await self._stop_task(job)  # it may have begun as an elastic job
             job.ranks = RanksReport(id=random_id(), can_launch=self._invite.can_launch)
             if job.offer.fixed.kind == "program" and not self._invite.can_launch:
-                self._say(f"{job.launcher_name} runs a program for torchrun, which needs an invite with --launch.")
+                invite = f"`geartrain invite {self._invite.user} --launch`"
+                self._say(f"{job.launcher_name} runs a program for torchrun, which needs the invite of {invite}.")
             else:
                 job.task = asyncio.create_task(self._help(job))
         elif job.task is None and job.ranks is None:

@@ -61,6 +61,7 @@ EXCEPTIONS = [
     ("start/chat.md", "", "needs two nodes; test_chat_page.py runs it"),
     ("train/elastic.md", "", "needs several nodes; test_elastic_page.py runs it"),
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
+    ("train/fixed-jobs.md", "", "needs several machines; tests/pool/fixed/ runs such commands"),
     ("reference/security.md", "join_as_trainer.sh", "creates an account"),
     ("train/large-models.md", "torchrun --nnodes 3", "needs three nodes with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),

@@ -1,4 +1,4 @@
-"""The main node's side of a fixed job: starts its own ranks for each attempt, and carries out the `Supervisor`."""
+"""The main node's side of a fixed job: starts its own ranks for each attempt, and carries out the `JobSupervisor`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from geartrain.elastic.presence import MachineReport
 from geartrain.network.connection import PersistentConnection
 from geartrain.pool.fixed.messages import Attempt, FixedKind, FixedOffer, RankAssignment
-from geartrain.pool.fixed.supervisor import Supervisor
+from geartrain.pool.fixed.supervisor import JobSupervisor
 from geartrain.pool.processes import ScriptProcesses
 
 _POLL_SECONDS = 0.1
@@ -43,7 +43,7 @@ class JobServices:
 class FixedJob:
     """Runs attempts until one ends without a loss."""
 
-    def __init__(self, supervisor: Supervisor, kind: FixedKind, invite_file: Path, services: JobServices) -> None:
+    def __init__(self, supervisor: JobSupervisor, kind: FixedKind, invite_file: Path, services: JobServices) -> None:
         self._supervisor = supervisor
         self._kind = kind
         self._invite_file = invite_file

@@ -27,7 +27,7 @@ _MAX_OPEN_CALLS = 256  # of one rank
 _DEFAULT_TIMEOUT = timedelta(days=365)  # the launcher notices lost machines
 
 
-class _Call(Message):
+class _StoreCall(Message):
     """A call of the store's method. The first `split` bytes of the values are what `compare_set` expects."""
 
     method: Literal["set", "get", "add", "compare_set", "delete_key", "num_keys", "check", "wait"]
@@ -38,7 +38,7 @@ class _Call(Message):
     seconds: float = Field(default=0.0, ge=0, le=1e9)
 
 
-class _Answer(Message):
+class _StoreAnswer(Message):
     number: int = 0
     error: str | None = None
 
@@ -55,12 +55,12 @@ def serve_store(channel: Channel) -> dist.Store:
 def _serve_rank(store: dist.Store, channel: Channel, peer: int) -> None:
     slots = threading.Semaphore(_MAX_OPEN_CALLS)
 
-    def answer(call: _Call, values: bytes) -> None:
+    def answer(call: _StoreCall, values: bytes) -> None:
         try:
             result = _execute(store, call, values, peer)
-            header, data = (_Answer(), result) if isinstance(result, bytes) else (_Answer(number=result), b"")
+            header, data = (_StoreAnswer(), result) if isinstance(result, bytes) else (_StoreAnswer(number=result), b"")
         except (RuntimeError, ValueError, TypeError) as error:
-            header, data = _Answer(error=str(error)), b""
+            header, data = _StoreAnswer(error=str(error)), b""
         channel.send(peer, call.tag, header.encode() + b"\n" + data)
         slots.release()
 
@@ -68,7 +68,7 @@ def _serve_rank(store: dist.Store, channel: Channel, peer: int) -> None:
         while True:
             header, _, values = bytes(channel.receive(peer, _CALL_TAG, MAX_MESSAGE_BYTES).result()).partition(b"\n")
             try:
-                call = _Call.model_validate_json(header)
+                call = _StoreCall.model_validate_json(header)
             except ValueError:
                 channel.abort(f"rank {peer} has sent an invalid call of the store")
                 return
@@ -79,7 +79,7 @@ def _serve_rank(store: dist.Store, channel: Channel, peer: int) -> None:
                 answer(call, values)
 
 
-def _execute(store: dist.Store, call: _Call, values: bytes, rank: int) -> bytes | int:
+def _execute(store: dist.Store, call: _StoreCall, values: bytes, rank: int) -> bytes | int:
     if call.method in ("get", "wait"):
         store.wait(call.keys, timedelta(seconds=call.seconds))
     if call.method == "wait":
@@ -153,11 +153,11 @@ class RemoteStore(dist.Store):
             tag = self._free_tags.pop()
         except IndexError:
             tag = next(self._new_tags)
-        call = _Call.model_validate({"method": method, "tag": tag, "keys": list(keys), **fields})
+        call = _StoreCall.model_validate({"method": method, "tag": tag, "keys": list(keys), **fields})
         self._channel.send(0, _CALL_TAG, call.encode() + b"\n" + values)
         header, _, data = bytes(self._channel.receive(0, tag, MAX_MESSAGE_BYTES).result()).partition(b"\n")
         self._free_tags.append(tag)
-        answer = _Answer.model_validate_json(header)
+        answer = _StoreAnswer.model_validate_json(header)
         if answer.error is not None:
             raise dist.DistStoreError(answer.error)
         return answer.number, data

@@ -33,7 +33,7 @@ class _Heard:
     time: float
 
 
-class Supervisor:
+class JobSupervisor:
     """The decisions of one fixed job. All times are in seconds on one clock.
 
     Args:

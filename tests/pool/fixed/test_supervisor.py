@@ -7,13 +7,13 @@ import pytest
 from geartrain.elastic.heartbeat import SILENCE_SECONDS
 from geartrain.elastic.presence import MachineDescription, MachineReport, RanksExit, RanksReport
 from geartrain.pool.fixed.messages import JobMachine, RankAssignment
-from geartrain.pool.fixed.supervisor import MAX_KILLS, RETURN_SECONDS, Supervisor
+from geartrain.pool.fixed.supervisor import MAX_KILLS, RETURN_SECONDS, JobSupervisor
 
 
 class Job:
     def __init__(self, *names, kind="training", nodes=None, min_nodes=1):
         self.now = 0.0
-        self.supervisor = Supervisor(
+        self.supervisor = JobSupervisor(
             JobMachine(id="m", user="owner", name="main", workers=1), kind, nodes, min_nodes, 0
         )
         self.reports = {}
