@@ -54,6 +54,7 @@ nav:
       - trainers/transformers.md
       - trainers/lightning.md
       - train/auto.md
+      - train/same-model.md
       - train/sharing-work.md
       - train/operations.md
       - train/tasks.md

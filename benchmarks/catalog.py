@@ -213,5 +213,6 @@ BENCHMARKS = (
         needs=f"{NAMESPACES}, and nats-server",
     ),
     Benchmark("replica-drift", "faults.replica_drift:distances", 0.2, "how far healthy replicas drift apart"),
+    Benchmark("audit-limits", "faults.audit_limits:limits", 2, "how far honest and faulty nodes differ in an audit"),
     Benchmark("bandwidth-figure", "figures.bandwidth:picture", 1, "the time to a target against bandwidth"),
 )

@@ -26,12 +26,18 @@ class ScriptNode:
     may_join: Any
     seconds_per_sample: float = 0.004
     batches: list = field(default_factory=list)
+    num_extra_batches: int = 0
     metrics: dict = field(default_factory=dict)
     result: Any = None
     error: str | None = None
 
     def on_batch(self, job, rows):
-        self.batches.append(rows.tolist())
+        if job.driver.dispatcher.shield.is_extra:
+            self.num_extra_batches += 1
+            return
+        step = job.driver.progress.open_step
+        if step is None or step.work.num_samples or not step.work.microbatches:  # or it only repeats another's row
+            self.batches.append(rows.tolist())
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():
             self.may_join.set()

@@ -100,7 +100,7 @@ class HookDispatcher:
         strategy_loop: The loop to pass to the strategy, with an optimizer that it may step at any time.
         step_hooks: The hooks to call. Set by `register_hooks`.
         loaded_weights: Tells them if the loop loads weights. Set by `register_hooks`.
-        optimizers: The loop's optimizers, unwrapped.
+        parameters, optimizers: Those that the loop trains, and its optimizers, unwrapped.
         assigned_weight: This worker's batch weight, if the job divides the batches.
         has_stepped: Whether an optimizer has stepped since `begin_iteration`.
         num_steps: The steps that the strategy has taken with gradients.
@@ -121,14 +121,14 @@ class HookDispatcher:
     ) -> None:
         self._loop = loop
         self._ctx = ctx
-        self._parameters = trainable_parameters(loop.model)
+        self.parameters = trainable_parameters(loop.model)
         self.optimizers = separate_optimizers(loop.optimizer)
         self.thread = threading.current_thread()
         self.shield = Shield()
 
         self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
-        self.backward = BackwardHooks(self, self.guard, self._parameters, loop.num_microbatches, last_backward)
-        self.scaling = LossScaling(scaler, self._parameters, is_elastic=ctx.node_role.is_elastic)
+        self.backward = BackwardHooks(self, self.guard, self.parameters, loop.num_microbatches, last_backward)
+        self.scaling = LossScaling(scaler, self.parameters, is_elastic=ctx.node_role.is_elastic)
         self._optimizer_hooks = OptimizerHooks(self, self.guard, loop.optimizer)
         self.look_ahead: LookAheadLoop | None = None
         self._observers: list[LoopObserver] = []
@@ -159,12 +159,12 @@ class HookDispatcher:
     def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
         """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
         self.step_hooks = step_hooks
-        self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
+        self.loaded_weights = LoadedWeights(step_hooks, self.parameters)
         self.guard.watch(step_hooks)
         self.scaling.add_wrappers(user_optimizers)
         self.backward.register()
         self._optimizer_hooks.register(step_hooks)
-        owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self._parameters]
+        owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self.parameters]
         if self._marks_steps:
             owned_objects.append(self._ctx)
         ATTACHED_LOOPS.register(self, owned_objects)
@@ -244,10 +244,12 @@ class HookDispatcher:
     # --- backward ---
 
     def on_loss(self, loss: Tensor) -> None:
-        if not self.shield.is_down:
-            with self.shield:
-                for observer in self._observers:
-                    observer.on_loss(loss)
+        if self.shield.is_down:
+            self.shield.on_loss(loss)
+            return
+        with self.shield:
+            for observer in self._observers:
+                observer.on_loss(loss)
 
     def begin_backward(self) -> None:
         self.guard.before_backward()
@@ -273,7 +275,7 @@ class HookDispatcher:
         """Synchronize the gradients of this step, unless the end of backward has done so."""
         # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
         # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
-        self._has_trained = self._has_trained or any(parameter.grad is not None for parameter in self._parameters)
+        self._has_trained = self._has_trained or any(parameter.grad is not None for parameter in self.parameters)
         # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
         if self._has_trained and not self.has_synced:
             self.guard.check_in_iteration()
@@ -463,7 +465,7 @@ class HookDispatcher:
         self.guard.begin_iteration()
         self._is_in_body = True
         self.has_stepped = False
-        self.stopwatch = self._ctx.stopwatch(self._parameters[0].device)
+        self.stopwatch = self._ctx.stopwatch(self.parameters[0].device)
         if is_timed:
             self.stopwatch.start()
 
@@ -568,7 +570,7 @@ class HookDispatcher:
         self._observers.clear()
         self.step_hooks.close()
         self.step_hooks = NoOpHooks()
-        self.loaded_weights = LoadedWeights(self.step_hooks, self._parameters)
+        self.loaded_weights = LoadedWeights(self.step_hooks, self.parameters)
         self.guard.watch(self.step_hooks)
         self.phase = Phase.BETWEEN_STEPS
 

@@ -24,6 +24,7 @@ from geartrain.attach.elastic.signals import StopSignals
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.pool_script import end_training
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
+from geartrain.attach.verification.verifier import Verifier
 from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Assignment, Work
@@ -43,7 +44,7 @@ class ElasticSteps:
 
     Attributes:
         metrics: The losses and sums of all nodes.
-        total_local_samples: See `StepProvider`.
+        total_local_samples, verifier: See `StepProvider`.
     """
 
     is_timed = True
@@ -63,6 +64,7 @@ class ElasticSteps:
         self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
         self.metrics = self._loop.metrics
         self.total_local_samples = 0
+        self.verifier: Verifier | None = None
         self._saved_node_state: dict[str, Any] = {}
         self._whole_step = progress.whole_batch()  # the open step as one share, divided as the members' shares are
         self._has_begun = False
@@ -93,7 +95,9 @@ class ElasticSteps:
     # --- before the first step ---
 
     def prepare_shares(self) -> None:
-        return  # the job's record has them
+        # The job's record has them. Data that is local never travels, and the parts of a sharded model differ.
+        if self._progress.plan.local_samples is None and self._progress.workers.replica_size == 1:
+            self.verifier = Verifier(self._node, self._progress, self._begin, lambda: not self._loop.owed.has_any)
 
     def set_length(self, num_steps: int) -> None:
         length = self._progress.length
@@ -114,7 +118,8 @@ class ElasticSteps:
     def _begin(self) -> None:
         if self._has_begun:
             return
-        self._node.begin(self._loop, self._recipe.setup(self._main_script.settings, self._saved_node_state))
+        setup = self._recipe.setup(self._main_script.settings, self._saved_node_state)
+        self._node.begin(self._loop, replace(setup, spec=setup.spec.replace(is_audited=self.verifier is not None)))
         self._has_begun = True
         # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
         atexit.register(self._close_job)
@@ -241,6 +246,8 @@ class ElasticSteps:
     def end_step(self, step: OpenStep, save_before_exit: Callable[[], None]) -> None:
         self._loop.end_step(step)
         self._node.end_step()
+        if self.verifier is not None:
+            self.verifier.end_audit()
         if self._node.has_left:  # the script may run for long before its `finish`
             save_before_exit()
         self._signals.raise_pending_interrupt()
@@ -316,6 +323,8 @@ class ElasticSteps:
         logger.warning("This node has left the job after step %d, so its model is not the final one", step)
 
     def leave(self) -> None:
+        if self.verifier is not None:
+            self.verifier.close()
         self._node.close()
         atexit.unregister(self._close_job)
         self._signals.close()
@@ -324,12 +333,16 @@ class ElasticSteps:
     @contextmanager
     def closing(self) -> Iterator[None]:
         error = sys.exception() or getattr(sys, "last_value", None)
+        description = None if error is None else describe_error(error)
         try:
+            if self.verifier is not None:
+                description = description and self.verifier.explain(description)
+                self.verifier.close()
             if self._node.is_main and self._ctx.num_workers > 1 and self._dispatcher.look_ahead is not None:
                 self._dispatcher.look_ahead.hooks.stop_alone()
             yield
         finally:
-            self._node.close(None if error is None else describe_error(error))
+            self._node.close(description)
             atexit.unregister(self._close_job)
             self._signals.close()
         if self._has_begun:  # otherwise a library may attach again

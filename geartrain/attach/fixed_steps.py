@@ -17,6 +17,7 @@ from geartrain.common.errors import RunError
 from geartrain.pool.environment import is_started_by_pool
 
 if TYPE_CHECKING:
+    from geartrain.attach.verification.verifier import Verifier
     from geartrain.core.clock import Stopwatch
 
 _MEASURED_STEPS = 5
@@ -25,6 +26,8 @@ _MEASURED_STEPS = 5
 
 class FixedSteps:
     """Gives each worker the same share in every step. The first worker decides the order of the samples."""
+
+    verifier: Verifier | None = None
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress

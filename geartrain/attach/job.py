@@ -256,9 +256,9 @@ class AttachedJob:
     @property
     def share(self) -> list[int]:
         """This worker's rows of the global batch in the current iteration of `steps`. It is never empty."""
-        if self.driver.rows is None:
+        if self.driver.row_data.rows is None:
             raise StrategyError("job.share is known only inside `for step in job.steps(count, batch_size=...)`")
-        return self.driver.rows
+        return self.driver.row_data.rows
 
     # --- losses and metrics ---
 

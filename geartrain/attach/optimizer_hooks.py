@@ -123,8 +123,11 @@ class OptimizerHooks:
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._listener.begin_update(self._optimizer, has_closure=False)
         mark_optimizer_stepped(self._optimizer)  # or a scheduler would warn if the strategy delays the update
+        if self._listener.shield.is_extra:
+            self._listener.shield.after_update(self._optimizer)
+            return loss
+        self._listener.begin_update(self._optimizer, has_closure=False)
         self.closure = closure
         step_hooks.step(self.step_for_strategy)
         self.closure = None

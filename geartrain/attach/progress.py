@@ -181,6 +181,10 @@ class Progress:
         assert self.open_step is not None, "a step is open"
         self.open_step.work = work
 
+    def cancel_step(self) -> None:
+        """Forget the open step, in which no optimizer has stepped."""
+        self.open_step = None
+
     def end_step(self) -> OpenStep:
         """Count the open step, and return it."""
         step = self.open_step

@@ -25,6 +25,7 @@ from geartrain.attach.data.work_split import (
 from geartrain.attach.progress import PastShare, StepWork
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import RunError, StrategyError
+from geartrain.common.sharing import Weighting
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 _MAX_EMPTY_PASSES = 10_000
@@ -238,7 +239,7 @@ class ShardedLoader:
     def _skip_rest_of_epoch(self, epoch: int | None) -> None:
         """After a `break`, start a new epoch, as the plain loader would."""
         position = self._position
-        if position.epoch == epoch:
+        if position.epoch == epoch and not self._driver.is_first_test_due:
             # Workers have prefetched different amounts, so their generators may differ.
             position.start_next_epoch(self._source.seeded_order(order_checksum(position.order)))
 
@@ -267,7 +268,8 @@ class ShardedLoader:
 
         self._load = load
         step = None
-        for step in driver.iterate(load, self._load_past, lambda: position.epoch == epoch):
+        data = _LoaderData(self._source, self._split, self._describe_test)
+        for step in driver.iterate(load, self._load_past, lambda: position.epoch == epoch, data):
             yield step
         if step is None or not step.ends_epoch:  # the job has ended, or has moved to another epoch
             self._unfinished_epoch = None
@@ -276,7 +278,8 @@ class ShardedLoader:
     def repeat_void_step(self) -> LoadedStep | None:
         """If the open step has just become void, return the data with which this worker computes it again."""
         step = self._progress.open_step
-        if step is None or self._is_making_up or not self._driver.dispatcher.shield.settle():
+        shield = self._driver.dispatcher.shield
+        if step is None or self._is_making_up or shield.is_extra or not shield.settle():
             return None
         work, loaded = self._load(step.share)
         self._driver.assign(step, work)
@@ -312,7 +315,13 @@ class ShardedLoader:
         return step
 
     def _describe_step(
-        self, share: BatchShare, samples: StepSamples, microbatches: list[Microbatch], batches: list[Any]
+        self,
+        share: BatchShare,
+        samples: StepSamples,
+        microbatches: list[Microbatch],
+        batches: list[Any],
+        *,
+        is_trial: bool = False,
     ) -> tuple[StepWork, LoadedStep]:
         work = StepWork(
             microbatches=microbatches,
@@ -324,7 +333,9 @@ class ShardedLoader:
             on_end=partial(self._advance, samples),
         )
         factors = gradient_factors(microbatches, None if self._progress.plan.is_under_library else len(samples.batches))
-        if self._is_loss_summed and not work.is_whole:
+        verifier = self._driver.provider.verifier
+        is_found_summed = verifier is not None and verifier.weighting is Weighting.SUM and not is_trial
+        if (self._is_loss_summed or is_found_summed) and not work.is_whole:
             factors = self._factors_for_sums(factors, samples, microbatches)
         step = LoadedStep(
             epoch=self._position.epoch,
@@ -338,11 +349,28 @@ class ShardedLoader:
         )
         return work, step
 
+    def _describe_test(
+        self,
+        share: BatchShare,
+        batches: Sequence[Sequence[Any]],
+        microbatches: list[Microbatch],
+        collated: list[Any],
+        *,
+        is_trial: bool = False,
+    ) -> LoadedStep:
+        _, step = self._describe_step(
+            share, StepSamples(batches=list(batches)), microbatches, collated, is_trial=is_trial
+        )
+        # Lightning would end the epoch after an item with its last index.
+        return replace(step, index=-1) if self._progress.plan.steps_per_epoch == 1 else step
+
     def _factors_for_sums(self, factors: list[float], step: StepSamples, microbatches: list[Microbatch]) -> list[float]:
         """Scale each micro-batch's sum to an estimate of its global batch's sum, which strategies can average."""
         scaled = []
-        for factor, batch, microbatch in zip(factors, step.batches, microbatches, strict=True):
-            batch_size = self._source.batch_size if self._is_local else len(batch)
+        for factor, microbatch in zip(factors, microbatches, strict=True):
+            batch_size: float = self._source.batch_size
+            if microbatch.weight and not self._is_local:  # the last batch of an epoch may be smaller
+                batch_size = microbatch.num_counted / (microbatch.weight * len(step.batches))
             scaled.append(factor * batch_size / len(microbatch.samples))
         return scaled
 
@@ -417,6 +445,21 @@ class ShardedLoader:
         microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
         weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
         return StepSamples(batches=batches), weighted
+
+
+@dataclass(frozen=True)
+class _LoaderData:
+    """See `LoopData`."""
+
+    source: BatchSource
+    split: SplitBatches
+    item: Callable[..., LoadedStep]
+
+    def batches(self, work: StepWork) -> Sequence[Sequence[Any]]:
+        return work.batches
+
+    def with_batches(self, item: LoadedStep, collated: list[Any]) -> LoadedStep:
+        return replace(item, batches=collated)
 
 
 _TakenStep = tuple[StepSamples, list[Microbatch]]

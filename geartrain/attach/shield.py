@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 
@@ -16,10 +17,12 @@ class Shield:
     Attributes:
         is_down: Whether an error has ended the sharing, so that hooks must leave the loop as it is.
         is_void: Whether they must do so only until `settle`; see `VoidIteration`.
+        is_extra: Whether that is for an iteration that only a test has asked for.
     """
 
     is_down = False
     is_void = False
+    is_extra = False
 
     def __enter__(self) -> None:
         return
@@ -35,6 +38,12 @@ class Shield:
 
     def check(self) -> None:
         """Raise if the job cannot go on with other nodes. It is cheap."""
+
+    def on_loss(self, loss: Tensor) -> None:
+        """Called before each backward pass while it is down."""
+
+    def on_items(self, count: float) -> None:
+        """Called in place of `AttachedJob.set_loss_denominator` while the iteration is void."""
 
     def on_gradient(self) -> None:
         """Called for each gradient while it is down."""

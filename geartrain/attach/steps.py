@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from torch import Tensor
 
 from geartrain.attach.data.position import reseed
-from geartrain.attach.data.work_split import BatchShare, WorkPlan, split_step
+from geartrain.attach.data.rows import RowData
+from geartrain.attach.data.work_split import BatchShare, WorkPlan
 from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
@@ -30,6 +31,8 @@ from geartrain.pool.environment import script_seed
 
 if TYPE_CHECKING:
     from geartrain.attach.guards.loss_guard import LossGuard
+    from geartrain.attach.verification.loop_data import LoopData
+    from geartrain.attach.verification.verifier import Verifier
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +47,13 @@ _Item = TypeVar("_Item")
 
 
 class StepProvider(Protocol):
-    """What differs between a fixed cluster and an elastic job. All workers call the methods at the same points."""
+    """What differs between a fixed cluster and an elastic job. All workers call the methods at the same points.
+
+    Attributes:
+        verifier: Tests the loop, if nodes must be verified before they take its samples.
+    """
+
+    verifier: Verifier | None
 
     def prepare_shares(self) -> None:
         """Called once the loop has a `WorkPlan`."""
@@ -149,7 +158,7 @@ class StepDriver(LoopObserver):
     Attributes:
         observer: Writes the job's own checkpoints, if it has any.
         has_started: Whether the first step has been prepared.
-        rows: This worker's positions in the global batch, during `steps`.
+        row_data: This worker's positions in the global batch, during `steps`.
     """
 
     def __init__(self, progress: Progress, provider: StepProvider, strategy: Strategy) -> None:
@@ -161,7 +170,7 @@ class StepDriver(LoopObserver):
         self.ctx = progress.workers.ctx
         self.observer = StepObserver()
         self.has_started = False
-        self.rows: list[int] | None = None
+        self.row_data = RowData(progress)
         self._stop_loading: Callable[[], None] = lambda: None
         self._num_skipped_batches = 0
 
@@ -170,6 +179,11 @@ class StepDriver(LoopObserver):
         """See `AttachedJob.step`."""
         return self.progress.step
 
+    @property
+    def is_first_test_due(self) -> bool:
+        """Whether the loop's next iterations are trials, before this node joins its job."""
+        return self.provider.verifier is not None and self.provider.verifier.is_first_test_due
+
     # --- the step ---
 
     def iterate(
@@ -177,6 +191,7 @@ class StepDriver(LoopObserver):
         load: Callable[[BatchShare], tuple[StepWork, _Item]],
         load_past: Callable[[PastShare], tuple[StepWork, _Item]],
         wants_step: Callable[[], bool],
+        data: LoopData[_Item] | None,
     ) -> Iterator[_Item]:
         """Yield one item per step, for which the script runs the body of its loop.
 
@@ -184,6 +199,7 @@ class StepDriver(LoopObserver):
             load: Returns this worker's work for its share of the open step, and the item.
             load_past: The same for a share of an earlier step.
             wants_step: Returns whether the job's position is still within the caller's epoch or range.
+            data: Builds the items of tests. None if the items have no samples.
         """
         pace = self.dispatcher.step_hooks.pace
         while wants_step():
@@ -192,6 +208,11 @@ class StepDriver(LoopObserver):
             step = self.begin_step()
             if step is None or not wants_step():
                 return
+            verifier = None if data is None else self.provider.verifier
+            if data is not None and verifier is not None and self.is_first_test_due:
+                yield from verifier.run_first_test(data)
+                self.progress.cancel_step()
+                continue
             if pace is not None and not pace.begin_step():  # with period_seconds, a slow worker passes
                 self.dispatcher.skip_step()
                 self.progress.schedules.pass_step()
@@ -202,6 +223,11 @@ class StepDriver(LoopObserver):
             if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
                 yield from self.provider.make_up_lost_shares(load_past)
             work, item = load(step.share)
+            if data is not None and verifier is not None:
+                # In an audit step, other nodes first compute the main node's share, in iterations without an update.
+                with self.dispatcher.shield:
+                    item = verifier.begin_audit(step, work, item, data)
+                yield from verifier.run_audit(work, data)
             if work.microbatches:
                 with self.dispatcher.shield:
                     self.assign(step, work)
@@ -229,6 +255,8 @@ class StepDriver(LoopObserver):
     def begin_step(self) -> OpenStep | None:
         """Open the next step, unless one is open and not yet taken. Return None if the job has no more."""
         progress = self.progress
+        if self.provider.verifier is not None:
+            self.provider.verifier.end_extra_step()
         progress.schedules.release()
         self.end_step_if_taken()
         self._settle_abandoned_step()
@@ -237,6 +265,9 @@ class StepDriver(LoopObserver):
         if not self.has_started:
             self._start()
             self.has_started = True
+        if self.is_first_test_due:  # a step that only holds its trials
+            progress.begin_step(progress.whole_batch())
+            return progress.open_step
         self._ask_provider(lambda: self.provider.agree_on_order())
         self.observer.before_step()
         share = None if progress.has_ended else self._ask_provider(self._next_share)
@@ -345,25 +376,19 @@ class StepDriver(LoopObserver):
         """Implement `AttachedJob.steps`."""
 
         def load(share: BatchShare) -> tuple[StepWork, int]:
-            return self._take_rows(share) if assigns_rows else StepWork(), self.step
+            return self.row_data.take(share) if assigns_rows else StepWork(), self.step
 
         def load_past(past: PastShare) -> tuple[StepWork, int]:
-            return self._take_rows(past.share), past.number
+            return self.row_data.take(past.share), past.number
 
         self.provider.set_length(count)
         self.provider.share_setting(STEPS_KEY, count)
         self.end_step_if_taken()
-        yield from self.iterate(load, load_past, lambda: self.step < self.provider.follow_setting(STEPS_KEY, count))
+        data = self.row_data if assigns_rows else None
+        yield from self.iterate(
+            load, load_past, lambda: self.step < self.provider.follow_setting(STEPS_KEY, count), data
+        )
         self.progress.is_range_exhausted = True
-
-    def _take_rows(self, share: BatchShare) -> StepWork:
-        num_microbatches = self.dispatcher.strategy_loop.num_microbatches
-        batch_size = share.batch // num_microbatches
-        microbatches = split_step([range(batch_size)] * num_microbatches, share)
-        self.rows = list(microbatches[0].samples)
-        if self.progress.plan.loss_reduction == "sum":
-            self.dispatcher.backward.scale_gradients(batch_size / len(self.rows))
-        return StepWork(microbatches=microbatches, num_job_samples=share.batch)
 
     # --- losses and metrics ---
 
@@ -375,6 +400,10 @@ class StepDriver(LoopObserver):
 
     def on_loss(self, loss: Tensor) -> None:
         step = self.progress.open_step
+        # Other nodes run the split test of a loader. Nothing does for the workers of one launch.
+        is_tested = self.provider.verifier is not None and self.progress.plan.dataset is not None
+        if is_tested and not (self.ctx.node_role.owns_run and self.ctx.num_workers > 1):
+            return
         if step is not None and not step.work.is_whole and (microbatches := step.work.microbatches):
             microbatch = microbatches[self.dispatcher.backward.num_passes % len(microbatches)]
             self._loss_guard.observe(loss, len(microbatch.samples), self.progress.plan)
@@ -391,7 +420,10 @@ class StepDriver(LoopObserver):
             raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
         self._loss_guard.note_denominator()
         if self.dispatcher.shield.is_void:
+            self.dispatcher.shield.on_items(count)
             return
+        if self.provider.verifier is not None:
+            self.provider.verifier.note_items()
         if step.work.is_whole and not self.progress.plan.is_under_library:
             return  # each loss is the one that the script would have alone
         self.dispatcher.assign_weight(self.provider.weight_of_items(count if step.work.num_samples else 0))
@@ -504,6 +536,8 @@ class StepDriver(LoopObserver):
 
     def finish(self) -> None:
         """Run the strategy's last exchanges."""
+        if self.provider.verifier is not None:
+            self.provider.verifier.end_extra_step()
         self.end_step_if_taken()
         self._settle_abandoned_step()
         self.progress.schedules.release()

@@ -214,6 +214,7 @@ class Member(Message):
         is_muted: Whether it must give its contribution to this round a weight of zero.
         link: Its link to the main node, which `auto` measures when it joins.
         finding: What its tests before it joined allow, if it has run any.
+        tested_speed: Its `speed` in those tests, which is too rough for a share.
         is_verified: False while it must pass an audit before it gets a share.
     """
 
@@ -239,6 +240,7 @@ class Member(Message):
     is_muted: bool = False
     link: LinkRate | None = None
     finding: Sharing | None = None
+    tested_speed: PositiveFloat | None = None
     is_verified: bool = True
 
     @property

@@ -14,6 +14,10 @@ _AUDIT_LIMIT = 1e-3
 _AUDIT_LIMIT_16_BITS = 0.2
 
 
+FAILS_AUDITS = "it has failed two audits"
+"""Begins the reason with which a node is removed. It would fail again, so `join` does not restart it."""
+
+
 class Division(IntEnum):
     """The pieces of a step that other nodes may get. A larger value allows more."""
 
@@ -58,6 +62,10 @@ class Sharing:
         if not weightings and stricter.division is Division.PARTS:
             return Sharing(division=Division.WHOLE, weightings=(), reason="the loss has changed its form")
         return replace(stricter, weightings=weightings)
+
+
+FAILS_ON_PARTS = Sharing(division=Division.WHOLE, reason="the script fails on a part of a batch")
+"""The finding with which a node leaves if its first test has ended its script."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -302,8 +302,12 @@ class ElasticNode(ABC):
         """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`."""
 
     @abstractmethod
-    def set_finding(self, finding: Sharing) -> None:
-        """Say what the first test of this node's loop allows. Only other nodes call this, before `begin` or `close`."""
+    def set_finding(self, finding: Sharing, speed: float | None = None) -> None:
+        """Say what the first test of this node's loop allows, before its first step or `close`. See `Member`."""
+
+    @abstractmethod
+    def request_audit(self) -> None:
+        """On the main node, take the other members' shares until they pass an audit. One worker may call this alone."""
 
     @property
     @abstractmethod

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from geartrain.common.job_record import Advice, JobRecord, Member, StandbyReason
 from geartrain.common.number_format import format_duration
 from geartrain.common.units import format_time
+from geartrain.elastic.audits import EXTRA_STEPS
 from geartrain.elastic.record_shares import assign_shares
 from geartrain.elastic.shares import WAIT_PER_TRIAL_COST
 
@@ -94,6 +95,29 @@ def objection_to_pause(record: JobRecord, node: Member, download: DownloadEstima
         f"its download would pause the job for {format_duration(download.seconds)}, "
         f"but it would save only {format_duration(saved)} in the remaining steps"
     )
+
+
+def objection_to_audit(record: JobRecord, node: Member) -> str | None:
+    """Return why the members should not wait for the first audit of a slow node, or None if that pays."""
+    batch = record.spec.batch
+    speed = total_speed(record.members)
+    if node.tested_speed is None or not speed or batch is None or not can_take_batch(record, _ids(record.members)):
+        return None
+    seconds = audit_seconds(record, node)
+    fraction = node.tested_speed / (node.tested_speed + speed)
+    remaining = math.inf if record.spec.steps is None else record.spec.steps - record.step
+    if seconds <= _FREE_PAUSE_SECONDS or (fraction * batch >= 1 and remaining * fraction * batch / speed > seconds):
+        return None
+    return f"with {100 * fraction:.2g} % of the job's speed, it would not repay an audit of {format_duration(seconds)}"
+
+
+def audit_seconds(record: JobRecord, node: Member) -> float:
+    """Return for how long a node computes in its first audit step."""
+    return EXTRA_STEPS * len(record.main.share) / (node.tested_speed or math.inf)
+
+
+def _ids(nodes: Iterable[Member]) -> frozenset[str]:
+    return frozenset(node.id for node in nodes)
 
 
 class MemberTimes:
@@ -205,6 +229,14 @@ class Admission:
         record = record.without(node.id).with_event("postponed", node, time, objection)
         return self._put_on_standby(record, node, "costly", now + self._next_wait(node, download.seconds))
 
+    def review_audit(self, record: JobRecord, node: Member, now: float, time: float) -> JobRecord:
+        """Return the record in which a node that asks to join stands by, if its first audit does not pay."""
+        objection = objection_to_audit(record, node)
+        if objection is None or len(record.members) < self.min_nodes:
+            return record
+        record = record.with_event("postponed", node, time, objection)
+        return self._put_on_standby(record, node, "costly", now + self._next_wait(node, audit_seconds(record, node)))
+
     def review_shares(self, record: JobRecord, now: float) -> JobRecord:
         """Return the record of a commit, in which no exchange will depend on a member that is too slow for a share."""
         if record.spec.batch is None:
@@ -212,7 +244,8 @@ class Admission:
         has_enough = sum(bool(member.share) for member in record.members) >= self.min_nodes
         for member in record.members[1:]:
             history = self._nodes[member.id]
-            if member.share or member.next_share or member.local_samples is not None or member.id in record.standby:
+            has_work = member.share or member.next_share or member.local_samples is not None or not member.is_verified
+            if has_work or member.id in record.standby:
                 history.idle_since = None
                 continue
             if history.idle_since is None:

@@ -16,24 +16,31 @@ from collections import Counter
 from collections.abc import Mapping
 
 from geartrain.common.job_record import JobRecord, Member, Report
-from geartrain.common.sharing import AuditReport, Division, StepSummary, audit_difference
+from geartrain.common.sharing import FAILS_AUDITS, AuditReport, Division, StepSummary, audit_difference
 from geartrain.elastic.record_shares import assign_shares
 
 PLAN_ROUND = "audit plan"
 REPORT_ROUND = "audit report"
+
+EXTRA_STEPS = 3
+"""How often a node computes the main node's share in an audit step: once itself, and for the split test twice more."""
 
 _MAX_FAILURES = 2  # in a row. One may be chance: a value next to a ReLU's kink, or a random flip that looked repeatable
 _FIRST_INTERVAL = 25
 _GROWTH = 4
 _MIN_INTERVAL = 10
 _TIME_BUDGET = 0.02
-_EXTRA_STEPS = 3  # the audit, and the split test's whole and parts
 
 
 class Audits:
-    """The main node's memory of the audits of one job."""
+    """The main node's memory of the audits of one job.
+
+    Attributes:
+        is_requested: Set this if the loss has changed, so that no member may go on without an audit.
+    """
 
     def __init__(self) -> None:
+        self.is_requested = False
         self._passed: set[str] = set()
         self._failures = Counter[str]()
         self._first_step: int | None = None
@@ -41,6 +48,10 @@ class Audits:
         self._interval = _FIRST_INTERVAL
         self._num_retries = 0
         self._spent_steps = 0.0
+
+    def has_passed(self, node_id: str) -> bool:
+        """Return whether the node has passed its last audit."""
+        return node_id in self._passed
 
     def admit(self, record: JobRecord, node_id: str) -> JobRecord:
         """Return the record with a new member, which an audit must verify first unless one has."""
@@ -85,11 +96,17 @@ class Audits:
         self._failures[member.id] += 1
         if self._failures[member.id] < _MAX_FAILURES:
             return _with_verdict(record, member.id, is_verified=False)
-        return record.without(member.id).with_event("evicted", member, now, fault)
+        return record.without(member.id).with_event("evicted", member, now, f"{FAILS_AUDITS}: {fault}")
 
     def plan(self, record: JobRecord) -> JobRecord:
         """Return the record of an update's commit, after which the members have equal weights, with any due audit."""
         step = record.open_step
+        if self.is_requested:
+            self.is_requested = False
+            self._passed.clear()
+            for member in record.members[1:]:
+                record = _with_verdict(record, member.id, is_verified=False)
+            return assign_shares(record).replace(audit_step=step)
         if record.audit_step is not None and record.audit_step >= record.step - 1:
             return record
         if self._first_step is None or len(record.members) == 1 or step >= (record.spec.steps or math.inf):
@@ -100,7 +117,7 @@ class Audits:
         if not shares or step < self._last_step + _MIN_INTERVAL:
             return record.replace(audit_step=None)
 
-        cost = _EXTRA_STEPS * len(record.main.share) / min(shares)
+        cost = EXTRA_STEPS * len(record.main.share) / min(shares)
         # Without a first repetition, a short job would never notice a loss that changes after some epochs.
         spent = self._spent_steps and self._spent_steps + cost
         is_due = step >= self._first_step + self._interval and spent <= _TIME_BUDGET * max(step, record.spec.steps or 0)

@@ -13,6 +13,7 @@ from typing import Any
 
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report
+from geartrain.common.sharing import FAILS_ON_PARTS
 from geartrain.elastic.accounting import account_round, round_deadline
 from geartrain.elastic.admission import Admission, DownloadEstimate, add_member, recall_all
 from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND, Audits, cannot_help, with_finding
@@ -262,6 +263,9 @@ class Coordinator(RoundProtocol):
             for node in newcomers:
                 record = with_finding(record, node)
             record = self._without_useless(record, newcomers)
+            for node in newcomers:
+                if node.id not in record.standby and not self._audits.has_passed(node.id):
+                    record = self._admission.review_audit(record, node, self._stopwatch.seconds, self._clock())
         return record.replace(joining=(*record.joining, *(node for node in newcomers if node.id not in record.standby)))
 
     def _without_useless(self, record: JobRecord, nodes: Sequence[Member]) -> JobRecord:
@@ -372,6 +376,10 @@ class Coordinator(RoundProtocol):
             record = self._with_advice(self._with_joining(record))
         self._cancel_round(record.replace(pause_step=record.open_step if self._needs_pause(record) else None))
         self.record = self.latest
+
+    def request_audit(self) -> None:
+        """See `ElasticNode.request_audit`."""
+        self._audits.is_requested = True
 
     def _round_is(self, purpose: str) -> bool:
         return self._round is not None and self._round.purpose.startswith(purpose)
@@ -579,7 +587,7 @@ class Coordinator(RoundProtocol):
             self._mentioned.add(node_id)
             kind: EventKind = "left" if presence.main_id == self.node.id else "refused"
             record = self.latest.with_event(kind, presence.node, self._clock(), presence.error)
-            if presence.main_id is None and presence.node.finding is not None:  # it has not survived its first test
+            if presence.node.finding == FAILS_ON_PARTS:
                 record = record.replace(spec=record.spec.replace(fails_on_parts=True))
             self._publish(record)
 

@@ -419,10 +419,15 @@ class Node(ElasticNode):
         fraction = 0.0 if assignment is None else assignment.fraction  # without a share, its statistics are outdated
         return average_differing(tensors, max(fraction, _STANDBY_WEIGHT) / len(self._session.shards), members.group)
 
-    def set_finding(self, finding: Sharing) -> None:
+    def set_finding(self, finding: Sharing, speed: float | None = None) -> None:
         self._session.finding = finding
+        self._session.tested_speed = speed
         if (protocol := self._session.protocol) is not None:
-            protocol.node = protocol.node.replace(finding=finding)
+            protocol.node = protocol.node.replace(finding=finding, tested_speed=speed)
+
+    def request_audit(self) -> None:
+        if isinstance(self._session.protocol, Coordinator):
+            self._session.protocol.request_audit()
 
     @property
     def is_audit_due(self) -> bool:

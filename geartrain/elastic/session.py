@@ -158,7 +158,7 @@ class Session:
     """One worker's part of that connection. All workers of the node call the methods at the same points.
 
     Attributes:
-        shards, finding: See `Member`.
+        shards, finding, tested_speed: See `Member`.
         protocol: Only the first worker has one, and on the main node only once its loop has begun.
         transport, monitor: They exist after `connect`.
     """
@@ -178,6 +178,7 @@ class Session:
         self.leave_request = LeaveRequest()
         self.shards = (0,) * ctx.num_workers
         self.finding: Sharing | None = None
+        self.tested_speed: float | None = None
         self.protocol: RoundProtocol | None = None
         self.is_closed = False
         self._is_connected = False
@@ -206,6 +207,7 @@ class Session:
             device=device_name(self.ctx.device),
             shards=self.shards,
             finding=self.finding,
+            tested_speed=self.tested_speed,
             free_memory=psutil.virtual_memory().available // self.ctx.num_workers,
             needs_final_model=self.options.needs_final_model and not self.options.is_main,
         )

@@ -325,7 +325,8 @@ class GeartrainStrategy(DDPStrategy):
         """Run the module's `training_step`. In an elastic job, what it logs is combined over the whole batch."""
         step = self._loaded_step
         self._drop_logs_if_alone()
-        if self._logs is None or step is None:
+        is_extra = self._loop.job is not None and self._loop.job.driver.dispatcher.shield.is_extra
+        if self._logs is None or step is None or is_extra:
             return super().training_step(*args, **options)
         weight = step.microbatches[self._microbatch_index].weight
         if self._microbatch_index > 0:  # within `backward`

@@ -20,6 +20,7 @@ from pydantic import ValidationError
 from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
 from geartrain.common.number_format import format_duration
 from geartrain.common.redaction import redact_secrets
+from geartrain.common.sharing import FAILS_AUDITS
 from geartrain.common.units import format_size
 from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
 from geartrain.elastic.presence import MachineReport, RanksExit, RanksReport
@@ -260,6 +261,9 @@ class Machine:
             if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
                 backoff = FIRST_BACKOFF_SECONDS
             self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
+            if FAILS_AUDITS in problem:
+                self._say(f"The node cannot help with this job:\n  {problem}")
+                return
             self._say(f"The node failed, and starts again in {format_duration(backoff)}:\n  {problem}")
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)

@@ -74,7 +74,7 @@ def test_shares_change_without_restarting_the_loaders_processes(job_server, tmp_
     assert sorted(main.rows + other.rows) == list(range(24 * 40 + 10))
     assert len(other.batches[0]) == 12 and len(other.batches[-2]) <= 8
     assert all(len(batch) % 2 == 0 for batch in main.batches + other.batches)  # as mixup needs, also in the last
-    assert (main.result, other.result) == (2, 1)  # only a node that joins takes samples at once
+    assert (main.result, other.result) == (2, 2)  # only a node that was just verified takes samples at once
 
 
 def test_only_one_node_scales_its_loss(job_server, tmp_path):

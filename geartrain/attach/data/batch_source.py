@@ -8,7 +8,7 @@ import math
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -201,6 +201,20 @@ class BatchSource:
         if order is None:
             state = self.current_order()
         yield StepSamples(batches=current, next_order=state)
+
+    def first_steps(self) -> Iterator[list[Sequence[Any]]]:
+        """Yield the global batches of steps without end, for a test. The job's own order does not depend on that."""
+        source = copy.copy(self)
+        if not self.is_stream:  # a sampler may count its epochs, or have a generator of its own
+            with suppress(TypeError):
+                source._batch_sampler = copy.deepcopy(self._batch_sampler, {id(self.dataset): self.dataset})
+            source._sampler = getattr(source._batch_sampler, "sampler", None)
+        for number in itertools.count():
+            is_first = True
+            for step in source.read_epoch(0, self.seeded_order(number)):
+                if step.next_order is None or is_first:  # a loop may treat the short end of an epoch in its own way
+                    yield step.batches
+                is_first = False
 
     def _read_batches(self, *, starts_workers: bool) -> Iterator[Sequence[Any]]:
         generator = self.loader.generator

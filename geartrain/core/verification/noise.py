@@ -74,7 +74,8 @@ class NoiseMode(DispatchMode):
         return result
 
     def _draw(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        if kwargs.get("generator") is not None and in_backward():  # a codec's, which the nodes may have in common
+        generator = kwargs.get("generator")
+        if generator is not None and self._keeps(generator):
             return op(*args, **kwargs)
         state = torch.get_rng_state()
         result = op(*args, **kwargs)
@@ -86,6 +87,9 @@ class NoiseMode(DispatchMode):
         self.has_noise = True
         self._replace(result, op, args, kwargs)
         return result
+
+    def _keeps(self, generator: torch.Generator) -> bool:
+        return in_backward()  # it is a codec's, which the nodes may have in common
 
     def _ends_dropout(self, op: Any, args: Any) -> bool:
         """On a CPU, dropout fills a mask, and then divides it by its mean."""
@@ -134,6 +138,18 @@ class ConstantNoise(NoiseMode):
 
 class PortableNoise(NoiseMode):
     """For the audit. Seed the global generators first. The step is a sound one, so its gradient can be applied."""
+
+    def __init__(self, is_paused: Callable[[], bool] = lambda: False) -> None:
+        super().__init__(is_paused)
+        self._fresh_seeds: set[int] = set()
+
+    def _keeps(self, generator: torch.Generator) -> bool:
+        """A loop that seeds a generator on the CPU in each step already draws the same on all nodes."""
+        seed = generator.initial_seed()
+        is_on_cpu = generator.device.type == "cpu"
+        if is_on_cpu and torch.equal(generator.get_state(), torch.Generator().manual_seed(seed).get_state()):
+            self._fresh_seeds.add(seed)
+        return (is_on_cpu and seed in self._fresh_seeds) or super()._keeps(generator)
 
     def _replace(self, result: Tensor, op: Any, args: Any, kwargs: dict[str, Any]) -> None:
         args, kwargs = tree_map(_portable_argument, (args, kwargs))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -25,6 +26,7 @@ class StepRecorder:
 
     Attributes:
         denominators: For each observed loss, what it divides by, or None if its graph does not show that.
+        seconds: The time until the last gradient.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
@@ -33,6 +35,8 @@ class StepRecorder:
         self._loss = 0.0
         self._has_gradient = False
         self.denominators: list[float | None] = []
+        self._begin = time.perf_counter()
+        self.seconds = 0.0
         self._nodes = [_accumulator(parameter) for parameter in parameters]  # PyTorch keeps none of them alive
         self._handles = [
             node.register_prehook(partial(self._add, index * num_groups // len(parameters)))
@@ -50,6 +54,7 @@ class StepRecorder:
         self._has_gradient = True
         with without_dispatch_modes(), np.errstate(invalid="ignore"):
             self._projections[group] += project([gradient.to_dense()], _NUM_PROJECTIONS).values
+        self.seconds = time.perf_counter() - self._begin  # that has waited for the device
 
     def close(self) -> None:
         """Ignore all further passes."""

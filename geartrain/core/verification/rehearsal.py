@@ -47,6 +47,7 @@ class StepOutcome:
         written: See `WrittenState.restore`.
         has_noise: See `NoiseMode`.
         has_batch_norm: Whether any such layer was called in training mode.
+        seconds: See `StepRecorder`. Only under plain conditions is it close to the time of a real step.
         weight: The items that the loop has reported for it. None stands for its samples.
     """
 
@@ -55,6 +56,7 @@ class StepOutcome:
     written: dict[str, tuple[float, ...]] = field(default_factory=dict)
     has_noise: bool = False
     has_batch_norm: bool = False
+    seconds: float = 0.0
     weight: float | None = None
 
 
@@ -134,6 +136,7 @@ class WatchedStep:
             written={} if self._state is None else self._state.restore(),
             has_noise=self._noise.has_noise,
             has_batch_norm=self._has_batch_norm,
+            seconds=self.recorder.seconds,
         )
 
 

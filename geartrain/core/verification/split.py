@@ -72,6 +72,7 @@ class SplitTest:
         """Test the micro-batches of as many of `steps` as are needed, and whether a step depends on earlier ones."""
         sharing = Sharing(weightings=_PREFERENCE) if self._divides else Sharing(division=Division.WHOLE)
         tested: list[tuple[Trial, StepOutcome]] = []
+        num_divided = 0
         for index, batches in enumerate(steps):
             if index == 0:  # the graph of a compiled loss hides its denominator
                 plain = yield Trial(batches=batches, conditions=Conditions.PLAIN)
@@ -82,10 +83,11 @@ class SplitTest:
             if _is_usable(whole):
                 tested.append((trial, whole))
                 sharing = sharing.narrow(_compare_state(tested[0][1], whole))
-                if sharing.division is Division.PARTS:
+                # The last batch of an epoch may have one sample, which says nothing about the others.
+                if sharing.division is Division.PARTS and (num_divided == 0 or min(map(len, batches)) > 1):
                     sharing = sharing.narrow((yield from self.divide(trial, whole)))
-            num_batches = sum(len(each.batches) for each, _ in tested)
-            needs_more = len(tested) < 2 or (sharing.division is Division.PARTS and num_batches < NUM_TESTED_BATCHES)
+                    num_divided += len(batches)
+            needs_more = len(tested) < 2 or (sharing.division is Division.PARTS and num_divided < NUM_TESTED_BATCHES)
             if sharing.division is Division.NOTHING or not needs_more or index + 1 == 2 * NUM_TESTED_BATCHES:
                 break
         if not tested:
@@ -130,7 +132,7 @@ class SplitTest:
 
     def _weights(self, weighting: Weighting, parts: Sequence[tuple[Trial, StepOutcome]]) -> list[float] | None:
         if weighting is Weighting.SUM:
-            return [1.0] * len(parts)
+            return None if any(outcome.weight is not None for _, outcome in parts) else [1.0] * len(parts)
         counts = []
         for trial, outcome in parts:
             if weighting is Weighting.SAMPLES:

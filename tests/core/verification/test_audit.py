@@ -33,6 +33,7 @@ def summarize(model, *, seed=3, scale=1.0, forward=None):
     x = torch.linspace(-1, 1, 8 * 5 * 4).view(8, 5, 4).sin().to(model[0].weight.dtype)
     own_generator = torch.Generator()
     own_generator.seed()
+    torch.rand(1, generator=own_generator)  # as in earlier steps
     step = WatchedStep(model, list(model.parameters()), Conditions.PORTABLE, seed=seed)
     noise = torch.randn(x.shape, generator=own_generator, dtype=x.dtype) * np.random.rand() + torch.rand_like(x)
     loss = scale * F.mse_loss((forward or model)(x + noise), noise)
@@ -74,6 +75,16 @@ def test_dropout_draws_nothing_on_any_path():
     on_cpu = after(lambda x: F.dropout(x, 0.5))
     assert torch.equal(on_cpu, after(lambda x: torch.native_dropout(x, 0.5, True)[0]))  # as on a GPU
     assert torch.equal(on_cpu, after(lambda x: x))
+
+
+def test_a_generator_that_the_step_seeds_keeps_its_numbers():
+    def draw():
+        generator = torch.Generator().manual_seed(5)
+        return torch.cat([torch.rand(2, generator=generator), torch.randn(2, generator=generator)])
+
+    with PortableNoise():
+        drawn = draw()
+    assert torch.equal(drawn, draw())
 
 
 def test_a_mask_of_the_script_stays_random():

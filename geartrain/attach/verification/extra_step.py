@@ -1,0 +1,48 @@
+"""An iteration of a user's loop that only a test asks for. The main node's script never sees one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from geartrain.attach.elastic.void_iteration import VoidIteration
+from geartrain.attach.progress import Progress
+from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+
+
+class ExtraStep(VoidIteration):
+    """Watches the loop's body from now on, until `settle`.
+
+    Attributes:
+        outcome: Set by `settle`.
+    """
+
+    is_extra = True
+
+    def __init__(self, progress: Progress, conditions: Conditions, seed: int) -> None:
+        self._dispatcher = progress.dispatcher
+        self._ends_with_update = conditions is Conditions.PORTABLE
+        self._loss_scale = 1.0
+        self._num_items: float | None = None
+        self.outcome = StepOutcome(summary=None)
+        self._watch = WatchedStep(progress.model, self._dispatcher.parameters, conditions, seed=seed)
+        super().__init__(progress, self._end)
+
+    def on_loss(self, loss: Tensor) -> None:
+        self._loss_scale = self._dispatcher.scaling.loop_scale()
+        self._watch.recorder.observe(loss)
+
+    def on_items(self, count: float) -> None:
+        self._num_items = count
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        # On the main node, any later pass has other weights, like that of a GAN's generator.
+        if self._ends_with_update:
+            self._watch.recorder.close()
+
+    def _end(self) -> bool:
+        self.outcome = replace(self._watch.end(loss_scale=self._loss_scale), weight=self._num_items)
+        self._dispatcher.backward.scale_gradients(1.0)
+        return True  # a loop over `job.steps` that contains the loader's has yet to take its step

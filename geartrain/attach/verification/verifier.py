@@ -1,0 +1,416 @@
+"""Runs the tests of `core/verification/` on a user's loop, whose body is a black box that runs when we yield to it.
+
+    first test     before another node joins, at its own weights: may a step be divided, and does it keep state?
+    audit step     the main node computes its share with portable noise; the others compute the same in an extra step
+    a real step    a part counts by its loss's denominator, if the test has found that
+
+`elastic/audits.py` schedules the audit steps, and judges them.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+import zlib
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from geartrain.attach.data.work_split import BatchShare, Microbatch
+from geartrain.attach.dispatcher import LoopObserver
+from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.attach.verification.extra_step import ExtraStep
+from geartrain.attach.verification.loop_data import LoopData
+from geartrain.attach.verification.seeded_data import Batches, collate, load_samples, load_seeded
+from geartrain.common.sharing import FAILS_ON_PARTS, AuditReport, Division, Sharing, StepSummary, Weighting
+from geartrain.common.torch_compat.autograd_graph import loss_denominator, scalar_nodes
+from geartrain.core.elastic import ElasticNode
+from geartrain.core.splits import shard_range
+from geartrain.core.verification.audit import batch_fault, has_main_weights, plan_audit
+from geartrain.core.verification.fields import replace_fields
+from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+from geartrain.core.verification.split import SplitTest, Trial, combine_parts
+
+_MIN_TRIAL_SAMPLES = 4
+_MAX_LOSS_FORMS = 8  # each new one costs an audit step
+_LIBRARY_BATCHES = 2  # of a trial. A library can take any number, and two show how it combines them
+
+_Item = TypeVar("_Item")
+_Test = Generator[Trial, StepOutcome, None]
+
+
+@dataclass
+class _Audit:
+    """An audit step.
+
+    Attributes:
+        share: This worker's when it began.
+        plan, tensors: See `ElasticNode.begin_audit`. Without a plan, the main node has postponed the audit.
+        watch, loss_scale: The main node's own step, until its first update.
+    """
+
+    step: OpenStep
+    share: BatchShare
+    plan: dict[str, Any] | None = None
+    tensors: dict[str, Tensor] | None = None
+    watch: WatchedStep | None = None
+    loss_scale: float = 1.0
+    report: AuditReport = field(default_factory=AuditReport)
+
+
+class Verifier(LoopObserver):
+    """All workers of a node call its methods at the same points.
+
+    Args:
+        begin: Introduces the node to the job.
+        is_step_plain: Returns whether the open step will have no passes besides those of its share.
+    """
+
+    def __init__(
+        self, node: ElasticNode, progress: Progress, begin: Callable[[], None], is_step_plain: Callable[[], bool]
+    ) -> None:
+        self._begin = begin
+        self._node = node
+        self._progress = progress
+        self._dispatcher = progress.dispatcher
+        self._is_step_plain = is_step_plain
+        self._test = SplitTest()
+        self.is_first_test_due = not node.is_main and progress.plan.dataset is not None
+        self._first_test: tuple[_Test, Trial] | None = None  # it outlasts a `break`
+        self._left_outcome: StepOutcome | None = None  # of the trial after which the loop was left
+        self._whole: Trial | None = None  # the last trial that was not a part
+        self._collated: dict[Trial, list[Any]] = {}
+        self._extra_step: ExtraStep | None = None
+        self._audit: _Audit | None = None
+        self._is_in_part = False
+        self._loss_forms: set[tuple[str, ...]] = set()
+        self._counted_step: OpenStep | None = None  # the last one whose items the loop has reported
+        self._dispatcher.add_observer(self)
+
+    @property
+    def weighting(self) -> Weighting:
+        """That of the parts of the open step."""
+        return Weighting.SAMPLES if self._node.record is None else self._node.record.sharing.weighting
+
+    # --- the first test ---
+
+    def run_first_test(self, data: LoopData[_Item]) -> Iterator[_Item]:
+        """Yield extra steps, and then give the node their finding."""
+        if self._first_test is None:
+            test = self._first_trials(data)
+            self._first_test = (test, next(test))
+        test, trial = self._first_test
+        with suppress(StopIteration):
+            if self._left_outcome is not None:
+                trial = test.send(self._left_outcome)
+            while True:
+                self._first_test = (test, trial)
+                self._left_outcome = None
+                trial = test.send((yield from self._run_trial(data, trial)))
+        self._first_test = None
+        self._collated = {}
+        self.is_first_test_due = False
+
+    def _first_trials(self, data: LoopData[Any]) -> _Test:
+        assert data.source is not None, "otherwise no test is due"
+        self._begin()  # so that a job which trains something else refuses it now, and one that ends waits for it
+        self._test = SplitTest(
+            divides=not (self._progress.plan.coupled_loss or self._node.wait_for_job().fails_on_parts)
+        )
+        found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
+        speed = None
+        if found.division is not Division.NOTHING and self._whole is not None:
+            warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
+            if seconds := (yield warm).seconds:
+                speed = warm.num_samples * self._progress.workers.ctx.num_workers / seconds
+        self._node.set_finding(self._with_declarations(found), speed)
+
+    def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
+        assert data.source is not None, "trials come from a loader"
+        plan = self._progress.plan
+        limits = [max(2, limit) for limit in (plan.max_microbatch, size) if limit is not None]
+        batches = batches[:_LIBRARY_BATCHES] if plan.is_under_library else batches
+        return load_samples(data.source, [batch[: min(limits, default=None)] for batch in batches], self._seed)
+
+    def _run_trial(self, data: LoopData[_Item], trial: Trial) -> Generator[_Item, None, StepOutcome]:
+        assert data.source is not None, "trials come from a loader"
+        if not trial.is_part:
+            self._whole = trial
+        assert self._whole is not None, "a whole precedes its parts"
+        whole = self._whole.batches
+        microbatches = [
+            Microbatch(samples=part, weight=len(part) / (len(batch) * len(whole)), num_counted=len(part))
+            for part, batch in zip(trial.batches, whole, strict=True)
+        ]
+        if trial not in self._collated:
+            self._collated[trial] = collate(data.source, trial.batches, self._seed, has_constant_noise=True)
+        share = replace(self._progress.whole_batch(), is_whole=False)
+        item = data.item(share, whole, microbatches, copy.deepcopy(self._collated[trial]), is_trial=True)
+        self._is_in_part = trial.is_part
+        outcome = yield from self._run_extra_step(item, trial.conditions, self._seed)
+        self._is_in_part = False
+        return outcome
+
+    def _run_extra_step(self, item: _Item, conditions: Conditions, seed: int) -> Generator[_Item, None, StepOutcome]:
+        step = self._extra_step = ExtraStep(self._progress, conditions, seed)
+        try:
+            yield item
+        finally:
+            step.settle()
+        return step.outcome
+
+    def end_extra_step(self) -> None:
+        """Call before the job's next step. The script may have left its loop, and kept the iterator."""
+        step, self._extra_step = self._extra_step, None
+        if step is not None:
+            step.settle()
+            if step.outcome.summary is not None:  # otherwise it has only looked at the batch, and gets it again
+                self._left_outcome = step.outcome
+
+    def _with_declarations(self, found: Sharing) -> Sharing:
+        plan = self._progress.plan
+        if found.division is Division.NOTHING or plan.coupled_loss:
+            return found
+        if plan.coupled_loss is False:
+            return Sharing(weightings=found.weightings if found.division is Division.PARTS else (Weighting.SAMPLES,))
+        if not found.reason and found.division is Division.PARTS:
+            return found
+        reason = found.reason or FAILS_ON_PARTS.reason
+        return replace(found, reason=f"{reason}.\n  {_remedy(found)}")
+
+    def explain(self, error: str) -> str:
+        """Return the error with which this node leaves. If a part was its cause, the next start divides no batch."""
+        if not (self._is_in_part and self.is_first_test_due):
+            return error
+        self._node.set_finding(FAILS_ON_PARTS)
+        return f"{FAILS_ON_PARTS.reason}, so batches stay whole ({error})"
+
+    @property
+    def _seed(self) -> int:
+        return self._progress.step
+
+    # --- an audit step ---
+
+    def begin_audit(self, step: OpenStep, work: StepWork, item: _Item, data: LoopData[_Item]) -> _Item:
+        """If the open step is an audit step, let the main node send its plan. Return the item for this worker."""
+        if not self._node.is_audit_due or (self._audit is not None and self._audit.step is step):
+            return item
+        self._dispatcher.apply_last_mean()
+        audit = self._audit = _Audit(step, step.share)
+        is_planning = self._node.is_main and self._progress.workers.ctx.rank == 0 and self._can_audit(work)
+        if is_planning:
+            item = data.with_batches(item, self._plan(audit, work, data))
+        audit.plan, audit.tensors = self._node.begin_audit(audit.plan, audit.tensors or {}) or (None, None)
+        if is_planning and audit.plan is not None:
+            audit.watch = WatchedStep(
+                self._progress.model,
+                self._dispatcher.parameters,
+                Conditions.PORTABLE,
+                seed=audit.plan["seed"],
+                is_extra=False,
+                is_paused=lambda: self._dispatcher.is_syncing,
+            )
+        self._dispatcher.restart_timer()
+        return item
+
+    def _can_audit(self, work: StepWork) -> bool:
+        """A library ends an epoch or the training after its last step, even if that is an extra one."""
+        progress = self._progress
+        is_last = progress.step + 1 == progress.length or (work.ends_epoch and progress.position.index > 0)
+        return work.num_samples > 0 and self._is_step_plain() and not is_last
+
+    def _plan(self, audit: _Audit, work: StepWork, data: LoopData[Any]) -> list[Any]:
+        """Return this worker's batches, loaded as the other nodes will load them."""
+        seed = zlib.crc32(torch.get_rng_state().numpy().tobytes() + str(self._progress.step).encode())
+        batches = data.batches(work)
+        positions = data.split(_positions(batches), audit.share)
+        microbatches = _at_positions(batches, positions)
+        loads: list[list[Any]] = [[], []]
+        if data.source is not None:
+            loads = [load_seeded(data.source, [each.samples for each in microbatches], seed) for _ in loads]
+        plan, audit.tensors = plan_audit(loads[0], loads[1], self._dispatcher.parameters)
+        described = [asdict(replace(each, samples=list(each.samples))) for each in positions]
+        audit.plan = plan | {"seed": seed, "share": asdict(audit.share), "microbatches": described}
+        return loads[0]
+
+    def run_audit(self, work: StepWork, data: LoopData[_Item]) -> Iterator[_Item]:
+        """After `begin_audit` on another node, yield its extra steps."""
+        audit = self._audit
+        if audit is None or audit.plan is None or self._node.is_main:
+            return
+        plan, audit.plan = audit.plan, None
+        report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
+        if report.fault is None and self._repeats_split_test(data):
+            size = max(_MIN_TRIAL_SAMPLES, len(plan["microbatches"][0]["samples"]))
+            report = replace(report, finding=(yield from self._repeat_split_test(data, work.batches, size)))
+        audit.report = replace(report, usual_norm=self._test.usual_norm, usual_loss=self._test.usual_loss)
+        if data.source is None:  # the loop reads its rows from the job, and not from its item
+            data.item(audit.share, data.batches(work), list(work.microbatches), [])
+        self._dispatcher.restart_timer()
+
+    def _repeat_main_share(
+        self, plan: dict[str, Any], tensors: dict[str, Tensor], batches: Batches, data: LoopData[_Item]
+    ) -> Generator[_Item, None, AuditReport]:
+        seed = plan["seed"]
+        share = BatchShare(**plan["share"])
+        positions = [Microbatch(**each) for each in plan["microbatches"]]
+        if max(position for each in positions for position in each.samples) >= sum(map(len, batches)):
+            return AuditReport(fault="its loader gives a smaller batch than the main node's")
+        microbatches = _at_positions(batches, positions)
+        collated = []
+        if data.source is not None:
+            collated = load_seeded(data.source, [each.samples for each in microbatches], seed)
+            if (fault := batch_fault(plan, collated)) is not None:
+                return AuditReport(fault=fault)
+        if not has_main_weights(plan, self._dispatcher.parameters):
+            return AuditReport()
+
+        size = max(len(each.samples) for each in microbatches)
+        count = math.ceil(size / (self._progress.plan.max_microbatch or size))
+        if count == 1:
+            item = data.item(share, batches, microbatches, replace_fields(collated, tensors))
+            summary = (yield from self._run_extra_step(item, Conditions.PORTABLE, seed)).summary
+        else:
+            summary = yield from self._compute_in_parts(data, share, batches, microbatches, count, seed)
+        self._test.note(summary)
+        if summary is None:
+            return AuditReport(fault="its loop skips a batch on which the main node trains")
+        has_overflow = not math.isfinite(summary.norm) and self._dispatcher.scaling.unscales_gradients
+        return AuditReport(summary=None if has_overflow else summary)
+
+    def _compute_in_parts(
+        self,
+        data: LoopData[_Item],
+        share: BatchShare,
+        batches: Batches,
+        microbatches: Sequence[Microbatch],
+        count: int,
+        seed: int,
+    ) -> Generator[_Item, None, StepSummary | None]:
+        """For a node with less memory. It cannot repeat any noise in this way, and is then not verified."""
+        outcomes = []
+        for index in range(count):
+            parts = [_part_of(each, index, count) for each in microbatches]
+            loaded = [] if data.source is None else load_seeded(data.source, [each.samples for each in parts], seed)
+            item = data.item(share, batches, parts, loaded)
+            outcome = yield from self._run_extra_step(item, Conditions.PORTABLE, seed)
+            outcomes.append((sum(each.num_counted for each in parts), outcome))
+        is_sum = self.weighting is Weighting.SUM or self._progress.plan.loss_reduction == "sum"
+        return combine_parts(outcomes, by_denominator=self.weighting is Weighting.DENOMINATOR, has_summed_loss=is_sum)
+
+    def _repeats_split_test(self, data: LoopData[Any]) -> bool:
+        record = self._node.record
+        if record is None or data.source is None or self._progress.step == 0:  # the first test had these weights
+            return False
+        if len(record.members) == 1 or record.members[1].id != self._node.id:
+            return False
+        may_get_parts = not (record.are_shares_whole and record.members[1].share)
+        return may_get_parts and record.sharing.division is Division.PARTS and self._progress.plan.coupled_loss is None
+
+    def _repeat_split_test(
+        self, data: LoopData[_Item], batches: Batches, size: int
+    ) -> Generator[_Item, None, Sharing | None]:
+        if min(map(len, batches)) < 2:
+            return None
+        whole = Trial(batches=self._trial_samples(data, batches, size))
+        test = self._test.divide(whole, (yield from self._run_trial(data, whole)))
+        try:
+            trial = next(test)
+            while True:
+                trial = test.send((yield from self._run_trial(data, trial)))
+        except StopIteration as end:
+            return self._with_declarations(end.value)
+        finally:
+            self._collated = {}
+
+    def end_audit(self) -> None:
+        """Call once the node has counted a step."""
+        self._end_watch()
+        audit, self._audit = self._audit, None
+        if audit is not None:
+            self._dispatcher.apply_last_mean()
+            self._node.end_audit(audit.report)
+
+    def _end_watch(self) -> None:
+        audit = self._audit
+        if audit is None or audit.watch is None:
+            return
+        watch, audit.watch = audit.watch, None
+        summary = watch.end(loss_scale=audit.loss_scale).summary
+        if audit.step.share is audit.share:  # otherwise a node was lost, and the passes were repeated
+            audit.report = AuditReport(summary=summary)
+
+    def close(self) -> None:
+        """Give the script back its noise."""
+        self.end_extra_step()
+        self._end_watch()
+
+    # --- the passes of a real step ---
+
+    def note_items(self) -> None:
+        """Call when the loop itself reports the items of the open step."""
+        self._counted_step = self._progress.open_step
+
+    def on_loss(self, loss: Tensor) -> None:
+        if self._audit is not None and self._audit.watch is not None:
+            self._audit.loss_scale = self._dispatcher.scaling.loop_scale()
+            self._audit.watch.recorder.observe(loss)
+        step = self._progress.open_step
+        if step is None or not step.work.num_samples or self._is_alone:
+            return
+        if self._node.is_main and self._progress.plan.dataset is not None:
+            self._watch_form(loss, is_tested=self._audit is not None, is_divided=not step.work.is_whole)
+        is_counted_here = self.weighting is Weighting.DENOMINATOR and step is not self._counted_step
+        if is_counted_here and not step.work.is_whole and (count := loss_denominator(loss)) is not None:
+            self._dispatcher.assign_weight(count / step.share.batch)
+
+    @property
+    def _is_alone(self) -> bool:
+        record = self._node.record
+        return record is None or (len(record.members) == 1 and len(record.main.shards) == 1)
+
+    def _watch_form(self, loss: Tensor, *, is_tested: bool, is_divided: bool) -> None:
+        """A term that a script adds after some epochs should not wait for the next repetition."""
+        if not (is_tested or is_divided) or len(self._loss_forms) == _MAX_LOSS_FORMS:
+            return
+        form = tuple(node.name() for node in scalar_nodes(loss))
+        if form not in self._loss_forms and not is_tested:
+            self._node.request_audit()
+        self._loss_forms.add(form)
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        if self._audit is None or self._audit.watch is None:
+            return
+        self._audit.watch.recorder.close()
+        if self._audit.watch.can_end:  # the rest of the body may sample from the model, or evaluate it
+            self._end_watch()
+
+
+def _remedy(found: Sharing) -> str:
+    if found.division is Division.PARTS:
+        return "use larger batches, accumulate gradients, or accept smaller parts with coupled_loss=False"
+    return "with gradient accumulation, nodes take whole batches; coupled_loss=False accepts another model"
+
+
+def _positions(batches: Batches) -> list[range]:
+    """The samples of a stream are too large to send, so the plan numbers them."""
+    stops = itertools.accumulate(map(len, batches))
+    return [range(stop - len(batch), stop) for batch, stop in zip(batches, stops, strict=True)]
+
+
+def _at_positions(batches: Batches, microbatches: Sequence[Microbatch]) -> list[Microbatch]:
+    samples = list(itertools.chain.from_iterable(batches))
+    return [replace(each, samples=[samples[position] for position in each.samples]) for each in microbatches]
+
+
+def _part_of(microbatch: Microbatch, index: int, count: int) -> Microbatch:
+    rows = shard_range(len(microbatch.samples), count, index)
+    weight = microbatch.weight * len(rows) / len(microbatch.samples)
+    samples = microbatch.samples[rows.start : rows.stop] or microbatch.samples[:1]
+    return Microbatch(samples=samples, weight=weight, num_counted=len(rows))

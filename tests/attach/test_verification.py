@@ -1,0 +1,199 @@
+"""Ordinary losses, state and faults on two nodes: the job gives the model of a plain loop, with or without help."""
+
+import logging
+import time
+from contextlib import nullcontext
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset, default_collate
+
+import geartrain as gt
+from tests.job_server import start_server
+from tests.script_nodes import run_nodes
+from tests.trainer.example_loops import INPUTS, Unattached, flat_weights, ignore_batch, make_model
+
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
+
+DATASET = TensorDataset(torch.arange(60), INPUTS[:60].argmax(1))
+CLASS_WEIGHTS = torch.tensor([1.0, 6.0, 0.3, 2.0])
+
+
+def train(attach, loss_of, on_batch=ignore_batch, *, collate=None, epochs=4, **options):
+    model = make_model()
+    model.register_buffer("codebook", torch.zeros(4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.02, 0.9)
+    job = attach(model, optimizer)
+    loader = job.shard(DataLoader(DATASET, 12, shuffle=True, collate_fn=collate), **options)
+    with job if attach is not Unattached else nullcontext():
+        for epoch in job.epochs(epochs):
+            for rows, targets in loader:
+                on_batch(job, rows)
+                optimizer.zero_grad()
+                loss_of(model, INPUTS[rows], targets, epoch).backward()
+                optimizer.step()
+    return torch.cat([flat_weights(model), model.codebook])
+
+
+def run(script, tmp_path, strategy="ddp", **options):
+    """Return both nodes, and the main node's warnings. They start together."""
+
+    def logged(node):
+        lines = node.metrics["log"] = []
+        handler = logging.Handler(logging.WARNING)
+        handler.emit = lambda record: lines.append(record.getMessage())
+        logging.getLogger("geartrain").addHandler(handler)
+        node.seconds_per_sample = 0.001
+        return script(partial(gt.attach, strategy=strategy), node)
+
+    with start_server(tmp_path / "server", min_nodes=options.pop("min_nodes", 2)) as server:
+        main, other = run_nodes(logged, server, tmp_path, **{"join_step": None, **options})
+    assert main.error is None and main.num_extra_batches == 0
+    return main, other, "\n".join(main.metrics["log"])
+
+
+def cross_entropy(model, x, y, epoch):
+    return F.cross_entropy(model(x), y)
+
+
+def class_weights(model, x, y, epoch):
+    return F.cross_entropy(model(x), y, CLASS_WEIGHTS)
+
+
+def summed(model, x, y, epoch):
+    return F.cross_entropy(model(x), y, reduction="sum") / 10
+
+
+def masked_mean(model, x, y, epoch):
+    mask = x > 1  # often empty in a share
+    return (model(x).square() * mask).sum() / mask.sum().clamp(min=1e-9)
+
+
+def dice(model, x, y, epoch):
+    scores = model(x).sigmoid()[:, 0]
+    return 1 - 2 * (scores * (y == 0)).sum() / (scores.sum() + (y == 0).sum())
+
+
+def codebook(model, x, y, epoch):
+    model.codebook.lerp_(model(x).detach().mean(0), 0.1)
+    return F.cross_entropy(model(x) + model.codebook, y)
+
+
+@pytest.mark.parametrize("loss_of", [class_weights, summed, masked_mean])
+def test_a_divisible_loss_needs_no_declaration(loss_of, tmp_path):
+    main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch), tmp_path)
+    torch.testing.assert_close(main.result, train(Unattached, loss_of))
+    assert len(other.rows) > 40
+    assert "is verified" in log
+
+
+@pytest.mark.parametrize(("loss_of", "cause"), [(dice, "changes its gradient"), (codebook, "into codebook")])
+def test_the_main_node_trains_alone_what_cannot_be_shared(loss_of, cause, tmp_path):
+    main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch), tmp_path)
+    torch.testing.assert_close(main.result, train(Unattached, loss_of), rtol=0, atol=0)
+    torch.testing.assert_close(other.result, main.result)
+    assert other.rows == []
+    assert log.count("cannot help") == 1 and cause in log
+
+
+@pytest.mark.parametrize(("fault", "cause"), [("labels", "another batch[1]"), ("loss", "its loss is")])
+def test_a_node_that_computes_something_else_never_counts(fault, cause, tmp_path):
+    def script(attach, node):
+        def collate(samples):
+            rows, targets = default_collate(samples)
+            return rows, (targets + 1) % 4 if node.index and fault == "labels" else targets
+
+        def loss_of(model, x, y, epoch):
+            return F.cross_entropy(model(x), y, label_smoothing=0.05 * node.index * (fault == "loss"))
+
+        return train(attach, loss_of, node.on_batch, collate=collate)
+
+    main, other, log = run(script, tmp_path, min_nodes=1, join_step=1, may_fail=True)
+    torch.testing.assert_close(main.result, train(Unattached, cross_entropy))
+    assert other.rows == []
+    assert "was evicted" in log and cause in log and "is verified" not in log
+
+
+def test_noise_that_no_seed_repeats_does_not_keep_an_honest_node_out(tmp_path):
+    def script(attach, node):
+        generator = np.random.default_rng()
+
+        class Noisy(TensorDataset):
+            def __getitem__(self, index):
+                return (*super().__getitem__(index), generator.random(4, np.float32))
+
+        model = nn.Sequential(make_model(), nn.Dropout(0.2))
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        with attach(model, optimizer) as job:
+            loader = job.shard(DataLoader(Noisy(*DATASET.tensors), 12, num_workers=node.index))
+            for _ in job.epochs(8):
+                for rows, targets, noise in loader:
+                    node.on_batch(job, rows)
+                    optimizer.zero_grad()
+                    F.cross_entropy(model(INPUTS[rows] + noise * torch.randn(len(rows), 4)), targets).backward()
+                    optimizer.step()
+
+    main, other, _ = run(script, tmp_path)
+    assert len(other.rows) > 60
+    assert sorted(main.rows + other.rows) == sorted(8 * list(range(60)))
+
+
+def test_a_loss_that_couples_its_samples_only_later_is_found(tmp_path):
+    def loss_of(model, x, y, epoch):
+        return (cross_entropy if epoch < 3 else dice)(model, x, y, epoch)
+
+    main, _, log = run(lambda attach, node: train(attach, loss_of, node.on_batch, epochs=9), tmp_path)
+    assert "cannot help" in log and "changes its gradient" in log
+    assert all(len(rows) == 12 for rows in main.batches[16:])  # only the step that has shown the change was divided
+
+
+def test_a_script_that_needs_whole_batches_does_not_end_on_the_main_node(tmp_path):
+    def loss_of(model, x, y, epoch):
+        return F.cross_entropy(model(x.view(12, 4)), y)
+
+    def script(attach, node):
+        def on_batch(job, rows):
+            if node.index == 0 and job.step == 1:
+                while "fails on" not in "".join(node.metrics["log"]):
+                    time.sleep(0.02)
+
+        return train(attach, loss_of, on_batch)
+
+    main, _, log = run(script, tmp_path, min_nodes=1, may_fail=True)
+    torch.testing.assert_close(main.result, train(Unattached, loss_of))
+    assert "fails on a part of a batch" in log
+
+
+@pytest.mark.parametrize("strategy", ["ddp:delay=1", "diloco:period=4"])
+def test_audits_repeat_under_other_strategies(strategy, tmp_path):
+    def script(attach, node):
+        return train(attach, cross_entropy, node.on_batch, epochs=8)
+
+    main, other, log = run(script, tmp_path, strategy)
+    torch.testing.assert_close(other.result, main.result)
+    assert other.num_extra_batches > 21  # the first test and the first audit
+    assert len(main.rows + other.rows) == 8 * 60
+    assert "evicted" not in log
+
+
+def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
+    def script(attach, node):
+        calls = node.metrics["compiled"] = []
+
+        def backend(graph, inputs):
+            return lambda *args: calls.append(1) or graph(*args)
+
+        forward = torch.compile(lambda model, x: model(x), backend=backend, fullgraph=True)
+
+        def loss_of(model, x, y, epoch):
+            return class_weights(partial(forward, model), x, y, epoch)
+
+        return train(attach, loss_of, node.on_batch, epochs=2)
+
+    main, other, _ = run(script, tmp_path)
+    torch.testing.assert_close(main.result, train(Unattached, class_weights, epochs=2))
+    assert other.rows and len(main.metrics["compiled"]) == 9  # all but the audit step
