@@ -71,6 +71,8 @@ def test_the_traffic_is_that_of_the_real_collectives(make_round, workers_per_nod
     ],
 )
 def test_a_round_pays_its_latency_once(strategy, rows, round_trips, num_nodes):
+    if strategy == "ddp:codec=int4" and num_nodes == 2:
+        round_trips -= 0.5  # They swap their payloads, and so need no second phase.
     near, far = (step_cost(strategy, num_nodes, round_trip, rows=rows).step_time for round_trip in (0.1, 0.3))
     assert (far - near) / 0.2 == pytest.approx(round_trips, rel=0.01)
 

@@ -52,12 +52,19 @@ def encode(x: Tensor, bits: int, block_size: int, quantize: Callable[[Tensor, Te
 
 
 def decode(
-    payload: Payload, bits: int, block_size: int, zero_code: float, out: Tensor, rotation: Tensor | None = None
+    payload: Payload,
+    bits: int,
+    block_size: int,
+    zero_code: float,
+    out: Tensor,
+    rotation: Tensor | None = None,
+    alpha: float | None = None,
 ) -> None:
     """Write `(code - zero_code) * scale` of each value into the 1-D tensor `out`.
 
     Args:
         rotation: A square matrix by which each block is multiplied before it is scaled.
+        alpha: If given, add this multiple of the values to `out` instead.
     """
     scales, data = payload.sent
     numel = _chunk_numel(bits, block_size)
@@ -67,8 +74,14 @@ def decode(
         levels = codes.float().sub_(zero_code)
         if rotation is not None:
             levels = torch.mm(levels, rotation, out=torch.empty_like(levels))  # with `out`, autocast leaves it alone
-        decoded = levels.mul_(chunk_scales.unsqueeze(1))
-        values.copy_(decoded.view(-1)[: values.numel()])
+        if alpha is None and values.dtype == levels.dtype and values.numel() == levels.numel():
+            torch.mul(levels, chunk_scales.unsqueeze(1), out=values.view_as(levels))
+            continue
+        decoded = levels.mul_(chunk_scales.unsqueeze(1)).view(-1)[: values.numel()]
+        if alpha is None:
+            values.copy_(decoded)
+        else:
+            values.add_(decoded, alpha=alpha)
 
 
 class LevelRounder:

@@ -27,6 +27,7 @@ from geartrain.comm.codecs.base import (
     unpad_tensors,
 )
 from geartrain.comm.exchange.aggregators import Aggregator
+from geartrain.comm.exchange.all_gather import AllGather
 from geartrain.comm.exchange.base import Exchange, Phases, Reduction
 from geartrain.comm.exchange.transfers import Gather, Transfer, Transpose
 
@@ -37,9 +38,14 @@ class AllToAll(Exchange):
 
     For a payload of P bytes on W workers, each sends 2 P (W - 1)/W bytes. Error feedback covers both roundings: the
     worker that rounds a sum adds that error to its own residual, and so to the next sum.
+
+    Args:
+        gathers_between_two: Let two workers swap their payloads instead. That sends the same bytes, and rounds once.
     """
 
     has_two_phases = True
+
+    gathers_between_two: bool = False
 
     def objection(self, codec: Codec, aggregator: Aggregator | None, error_feedback: bool) -> str | None:
         if codec.split_multiple is None or codec.statistic_reduction or codec.needs_summed_payload:
@@ -55,6 +61,8 @@ class AllToAll(Exchange):
     def run(self, reduction: Reduction) -> Phases:
         codec = reduction.codec
         count = reduction.num_members
+        if count == 2 and self.gathers_between_two:
+            return (yield from AllGather().run(reduction))
         numel = reduction.spec.padded_numel(codec.tensor_multiple)
         assert codec.split_multiple is not None, "see `objection`"
         part_numel = math.ceil(numel / (count * codec.split_multiple)) * codec.split_multiple
@@ -62,18 +70,18 @@ class AllToAll(Exchange):
         padded_spec = replace(reduction.spec, shapes=((count * part_numel,),))
 
         payload = _encode_padded(reduction, padded_spec)
-        rows = _pack_rows(payload, count)
+        rows = pack_rows(payload, count)
         if reduction.sent_feedback is not None:
-            reduction.sent_feedback.residual.sub_(_decode_rows(codec, rows, payload, padded_spec)[:numel])
+            reduction.sent_feedback.residual.sub_(decode_rows(codec, rows, payload, padded_spec)[:numel])
         received = torch.empty_like(rows)
         transfers: list[Transfer] = [Transpose(received, rows)]
         if reduction.aggregator is not None:
             transfers += reduction.gather_weights()
         yield transfers
 
-        total = reduction.combine(_decode_rows(codec, received, payload, padded_spec).view(count, part_numel))
+        total = reduction.combine(decode_rows(codec, received, payload, padded_spec).view(count, part_numel))
         encoded_total = codec.encode(total.to(part_spec.dtype), part_spec, reduction.state)
-        row = _pack_rows(encoded_total, 1).view(-1)
+        row = pack_rows(encoded_total, 1).view(-1)
         if reduction.feedback is not None:
             codec.add(encoded_total, part_spec, total, alpha=-1.0)
             own_residual = reduction.feedback.residual[reduction.rank * part_numel :][:part_numel]
@@ -81,7 +89,7 @@ class AllToAll(Exchange):
         yield [Gather(received, row)]
 
         def finish() -> None:
-            result = _decode_rows(codec, received, payload, padded_spec)
+            result = decode_rows(codec, received, payload, padded_spec)
             unpad_tensors(result, reduction.spec, codec.tensor_multiple, reduction.flat)
 
         return finish
@@ -93,13 +101,13 @@ def _encode_padded(reduction: Reduction, padded_spec: BucketSpec) -> Payload:
     return reduction.codec.encode(padded, padded_spec, reduction.state)
 
 
-def _pack_rows(payload: Payload, count: int) -> Tensor:
+def pack_rows(payload: Payload, count: int) -> Tensor:
     """Return a payload as bytes, with one row for each of its `count` parts."""
     return torch.cat([tensor.reshape(count, -1).view(torch.uint8) for tensor in payload.sent], dim=1)
 
 
 def _unpack_rows(rows: Tensor, like: Payload) -> Payload:
-    """Invert `_pack_rows`. Blocks are independent, so the rows of several workers make up one payload."""
+    """Invert `pack_rows`. Blocks are independent, so the rows of several workers make up one payload."""
     columns = rows.split([tensor.nbytes // len(rows) for tensor in like.sent], dim=1)
     sent = []
     for column, template in zip(columns, like.sent, strict=True):
@@ -107,7 +115,7 @@ def _unpack_rows(rows: Tensor, like: Payload) -> Payload:
     return Payload(tuple(sent), like.shared)
 
 
-def _decode_rows(codec: Codec, rows: Tensor, like: Payload, spec: BucketSpec) -> Tensor:
+def decode_rows(codec: Codec, rows: Tensor, like: Payload, spec: BucketSpec) -> Tensor:
     """Return the concatenated values of `rows`."""
     payload = _unpack_rows(rows, like)
     values = torch.empty(spec.numel, dtype=at_least_fp32(spec.dtype), device=spec.device)

@@ -33,11 +33,15 @@ class Exchange(ABC):
         is_lossless: Whether the exchange adds no error to that of a lossless codec.
         has_two_phases: Whether a second transfer must wait for the first.
         uses_server: Whether one rank combines all payloads. It also sums the weights, so nobody gathers them.
+        marks_unused: Whether it keeps the mark of an unused parameter with any codec; see `is_gradient_unused`.
+        depends_on_values: Whether its operators and sizes do.
     """
 
     is_lossless: ClassVar[bool] = True
     has_two_phases: ClassVar[bool] = False
     uses_server: ClassVar[bool] = False
+    marks_unused: ClassVar[bool] = False
+    depends_on_values: ClassVar[bool] = False
 
     @property
     def blocks(self) -> bool:
@@ -47,6 +51,10 @@ class Exchange(ABC):
     @abstractmethod
     def objection(self, codec: Codec, aggregator: Aggregator | None, error_feedback: bool) -> str | None:
         """Return why this exchange does not work with these parts, as in "can only sum", or None if it does."""
+
+    def init_state(self, spec: BucketSpec, state: CodecState) -> None:
+        """Add what the exchange itself keeps for a new bucket."""
+        return
 
     @abstractmethod
     def run(self, reduction: Reduction) -> Phases:

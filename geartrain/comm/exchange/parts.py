@@ -80,7 +80,7 @@ class ExchangeParts:
     def marks_unused(self) -> bool:
         """Whether the result shows which parameters no worker has used; see `is_gradient_unused`."""
         is_plain_sum = self.aggregator is None and not self.error_feedback and not self.exchange.uses_server
-        return self.codec.keeps_negative_zero and is_plain_sum
+        return self.exchange.marks_unused or (self.codec.keeps_negative_zero and is_plain_sum)
 
     @property
     def all_reduce_algorithm(self) -> str | None:
@@ -186,6 +186,8 @@ def _select_exchange(
     objections = {name: exchange.objection(codec, aggregator, error_feedback) for name, exchange in EXCHANGES.items()}
     fitting = [name for name, objection in objections.items() if objection is None]
     subject = f"exchange={name}"
+    if name == "auto" and isinstance(codec, RotatedInt4) and aggregator is None:  # the codec that costs most
+        return AllToAll(gathers_between_two=True)
     if name == "auto":
         name = fitting[0] if fitting else "all_gather"
         subject = f"no exchange fits these options. The most general one, {name},"

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from geartrain.comm.codecs import blockwise_cpu
+from geartrain.comm.codecs import blockwise_cpu, rotated
 from geartrain.comm.codecs.base import BucketSpec, CodecState
 from geartrain.comm.codecs.rotated import RotatedInt4
 from geartrain.comm.exchange.parts import CODECS, UNROTATED_INT4
@@ -33,9 +33,9 @@ def test_small_values_beside_a_large_one_are_right_on_average():
     x = 0.02 * normal(64 * 2000).view(-1, 64) + 0.02
     x[:, 5] = 1 + normal(2000) / 10
     small = torch.arange(64) != 5
-    _, rotated = round_trip(CODEC, x.flatten())
+    _, decoded = round_trip(CODEC, x.flatten())
     _, plain = round_trip(UNROTATED_INT4, x.flatten())
-    assert rotated.view(-1, 64)[:, small].mean() == pytest.approx(0.02, rel=0.1)
+    assert decoded.view(-1, 64)[:, small].mean() == pytest.approx(0.02, rel=0.1)
     assert plain.view(-1, 64)[:, small].mean() < 0.01
 
 
@@ -50,6 +50,9 @@ def test_all_kernels_decode_to_the_same_bits_even_under_autocast(dtype, monkeypa
         CODEC.decode(payload, spec, chunked)
     monkeypatch.setattr(blockwise_cpu, "supports", lambda tensor: False)
     CODEC.decode(payload, spec, general)
+    assert torch.equal(chunked, general)
+    monkeypatch.setattr(rotated, "_is_real", lambda tensor: False)
+    CODEC.decode(payload, spec, chunked)
     assert torch.equal(chunked, general)
     assert (general - x).norm() < 0.12 * x.norm()
 
@@ -72,6 +75,20 @@ def test_a_tensor_gets_none_of_the_error_of_its_neighbors(exchange):
         for result, expected in zip(flat.split(sizes), values, strict=True):
             assert (result - expected).norm() <= 0.2 * expected.norm()
         assert not flat[-1].signbit(), "that would mark an unused parameter"
+
+
+def test_two_workers_round_only_once():
+    def main(ctx):
+        spec = BucketSpec(((640,),), torch.float32, ctx.device)
+        reducer = create_reducer(parse("ddp:codec=int4"), ctx, [spec], background=False)
+        flat = normal(640) ** (1 + ctx.rank)
+        reducer.start(0, flat, 0.5, ctx.membership(None).start_round())
+        reducer.wait()
+        return flat
+
+    expected = sum(round_trip(CODEC, normal(640) ** power / 2)[1] for power in (1, 2))
+    for flat in SIMULATED.run(main, CLUSTER, workers=2).results:
+        torch.testing.assert_close(flat, expected)
 
 
 def test_only_gradients_without_a_residual_are_rotated():
