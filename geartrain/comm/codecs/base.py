@@ -84,6 +84,7 @@ class CodecState:
         shared_rng: Identical on all workers, provided that they make the same draws. Draw on its own device, which
             may be the CPU even if the bucket is on a GPU.
         tensors: Set by `Codec.init_state`. They must stay identical on all workers.
+        local_tensors: Set by `Exchange.init_state`. They may differ between workers.
         statistic: The workers' combined `Codec.local_statistic` of this round.
     """
 
@@ -91,6 +92,7 @@ class CodecState:
     shared_rng: torch.Generator
     tensors: dict[str, Tensor] = field(default_factory=dict)
     statistic: Tensor | None = None
+    local_tensors: dict[str, Tensor] = field(default_factory=dict)
 
 
 class Codec(ABC):

@@ -178,6 +178,7 @@ class Reducer:
         purpose = f"codec {index}" if index else "codec"
         state = CodecState(self._ctx.rng(purpose), self._ctx.shared_rng(purpose))
         self._parts.codec.init_state(self._specs[index], state)
+        self._parts.exchange.init_state(self._specs[index], state)
         return state
 
     @torch.no_grad()
@@ -445,7 +446,8 @@ class Reducer:
             if not self._parts.is_lossless:
                 stack.enter_context(self._ctx.trace.span(span))
             # With gathered weights, the operators depend on those of the other members.
-            if not self._members_can_change and self._parts.aggregator is None:
+            gathers_weights = self._members_can_change or self._parts.aggregator is not None
+            if not gathers_weights and not self._parts.exchange.depends_on_values:
                 reduction = bucket.reduction
                 weighting = (reduction.weight == 0, reduction.weight == reduction.applied_weight)
                 stack.enter_context(cache_op_costs(self, bucket.index, span, len(bucket.history), weighting))
@@ -533,16 +535,22 @@ class Reducer:
         """Return the state between two rounds, in the form of `BucketExchange.state_dict`."""
         return {
             "residuals": self.residuals(),
-            "local": [state.local_rng.get_state() for state in self._states],
+            "local": [*(state.local_rng.get_state() for state in self._states), *self._local_tensors()],
             "shared": self.shared_state_dict(),
         }
+
+    def _local_tensors(self) -> list[Tensor]:
+        return [tensor for state in self._states for tensor in state.local_tensors.values()]
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         for tensor, residual in zip(self.residuals(), saved["residuals"], strict=True):
             tensor.copy_(residual)
         if saved["local"] is not None:  # A newly joined worker keeps its fresh generators.
-            for state, rng in zip(self._states, saved["local"], strict=True):
+            count = len(self._states)
+            for state, rng in zip(self._states, saved["local"][:count], strict=True):
                 state.local_rng.set_state(rng.cpu())
+            for tensor, values in zip(self._local_tensors(), saved["local"][count:], strict=True):
+                tensor.copy_(values)
         self.load_shared_state_dict(saved["shared"])
 
     def close(self) -> None:

@@ -62,11 +62,18 @@ class ElasticLookAheadHooks(LookAheadHooks):
     _members: Members  # of the latest round
 
     def __init__(
-        self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
+        self,
+        parts: ExchangeParts,
+        ctx: Context,
+        loop: TrainingLoop,
+        *,
+        bucket_size: int | None,
+        may_offload: bool,
+        early_steps: int,
     ) -> None:
         # Only the training thread may use Apple's GPU, so the exchange works on copies in host memory.
         self._exchanges_copies = is_single_threaded(ctx.device)
-        super().__init__(parts, ctx, loop, bucket_size=bucket_size, may_offload=may_offload)
+        super().__init__(parts, ctx, loop, bucket_size=bucket_size, may_offload=may_offload, early_steps=early_steps)
         self._buffer_guard = BufferGuard(loop.model)
         self._task = BackgroundCollectives(
             ctx, ctx.workers, _unused, "commit", blocks_host=True, uses_device=not self._exchanges_copies
@@ -133,6 +140,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
             weight = 0.0
             self._clear_gradients()
 
+        self._count_early_step()
         self._members = self._membership.start_round()
         while self._members.group.size() == 1 and self._in_flight is None:
             if self._finish_round_alone(weight):
@@ -261,7 +269,8 @@ class ElasticLookAheadHooks(LookAheadHooks):
     def shared_state_dict(self) -> dict[str, Any]:
         """See `SharedState`. It lacks any mean in flight, so a node applies that before it pauses for another."""
         state = model_and_optimizer_state(self._loop)
-        return {**state, "codec": self._reducer.shared_state_dict(), "is_blocking": self.is_blocking}
+        state["codec"] = self._reducer.shared_state_dict()
+        return {**state, "is_blocking": self.is_blocking, "early_steps": self._early_steps}
 
     @torch.no_grad()
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
@@ -270,6 +279,7 @@ class ElasticLookAheadHooks(LookAheadHooks):
         self._reducer.load_shared_state_dict(state["codec"])
         self._reducer.clear_residuals()  # They belong to older weights.
         self.is_blocking = state["is_blocking"]
+        self._early_steps = state["early_steps"]
 
     def close(self) -> None:
         self._task.close()

@@ -108,6 +108,7 @@ class LookAheadHooks(StepHooks):
     Args:
         bucket_size: See `DDP`.
         may_offload: Whether a large model keeps both buffers in host memory.
+        early_steps: The number of first steps that wait for their own mean.
 
     Attributes:
         parameters: The trainable ones.
@@ -127,7 +128,14 @@ class LookAheadHooks(StepHooks):
     _spare: ModelBuffer
 
     def __init__(
-        self, parts: ExchangeParts, ctx: Context, loop: TrainingLoop, *, bucket_size: int | None, may_offload: bool
+        self,
+        parts: ExchangeParts,
+        ctx: Context,
+        loop: TrainingLoop,
+        *,
+        bucket_size: int | None,
+        may_offload: bool,
+        early_steps: int,
     ) -> None:
         if loop.skip_unused and not parts.marks_unused:
             raise StrategyError(
@@ -153,6 +161,7 @@ class LookAheadHooks(StepHooks):
         self._spare_content = _Spare.NOTHING
         self._in_flight: StepSettings | None = None  # the step whose mean `_exchanged` will hold
         self._expects_pause = False
+        self._early_steps = early_steps  # those that remain
         self._connect(ctx)
 
     def _bucket_specs(self) -> list[BucketSpec]:
@@ -347,7 +356,13 @@ class LookAheadHooks(StepHooks):
     @torch.no_grad()
     def after_backward(self) -> None:
         self._forget_provisional_weights()
+        self._count_early_step()
         self._exchange_gradients(self._loop.batch_weight())
+
+    def _count_early_step(self) -> None:
+        if self._early_steps:
+            self._early_steps -= 1
+            self.expect_pause()
 
     def _start_exchange(self, step: StepSettings, weight: float) -> None:
         for index, flat in enumerate(self._exchanged.flats):
@@ -470,6 +485,8 @@ class LookAheadHooks(StepHooks):
         self.wait_for_transfers()
         state = self._exchange_state.state_dict()
         pending = self._pending_state()
+        if self._early_steps:
+            pending["early_steps"] = self._early_steps
         if not pending and not self.is_blocking:
             return state
         return {**state, _STATE_KEY: {"is_blocking": self.is_blocking, **pending}}
@@ -510,6 +527,7 @@ class LookAheadHooks(StepHooks):
         self._exchange_state.load_state_dict(state)
         saved = state.get(_STATE_KEY, {})
         self.is_blocking = self.is_blocking or saved.get("is_blocking", False)
+        self._early_steps = saved.get("early_steps", 0)
         if "step" in saved:
             clips = [Clip(**clip) for clip in saved["step"]["clips"]]
             self._in_flight = StepSettings(**{**saved["step"], "clips": clips})

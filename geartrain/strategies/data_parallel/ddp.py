@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from geartrain.comm.exchange_options import ExchangeOptions
@@ -17,6 +17,7 @@ from geartrain.strategies.checkpointing import CheckpointingStrategy
 if TYPE_CHECKING:
     from torch import nn
 
+    from geartrain.comm.exchange.parts import ExchangeParts
     from geartrain.comm.gradients.sparse_rows import SparseRows
     from geartrain.core.strategy_api import (
         Context,
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
         TrainingLoop,
     )
     from geartrain.core.sync.exchange_timer import StepSplit
+
+_MIN_BITS: dict[object, int] = {"int4": 4, "int8": 8}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +86,11 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         delay: 0, or 1: exchange the gradients during the whole next step, and apply them at its end. `ddp` looks
             ahead meanwhile, which takes a second optimizer step. Presets use the stale gradients, which halves the
             highest stable learning rate. Both take two more copies of the gradients. Only `ddp` in an elastic job
-            survives a lost node, whose samples of up to two steps are then dropped.
+            survives a lost node.
+        delay_after: the number of first steps that wait for their own mean. At a high learning rate, looking ahead
+            harms mainly those.
+        adaptive_bits: with "int4" or "int8", send a tensor in 8 or 16 bits while fewer would swamp its small values,
+            as beside an unscaled input. Rows without a gradient stay zero. Predictions assume that none needs more.
         offload_state: with a codec, a `bucket_size` and over 4 million trained parameters, keep residuals in host
             memory, and exchange one bucket at a time, splitting large tensors. That needs under 2 bytes of device
             memory per parameter, but adds copies and latency. An elastic job keeps several buckets in flight, and
@@ -103,11 +110,11 @@ class DDP(ExchangeOptions, WholeModelStrategy):
 
     Use it first: its traffic does not grow with W. If latency dominates (many small buckets, distant machines), use
     larger buckets. If bandwidth does, try `codec=int8` or `codec=int4,delay=1`. Batch-norm statistics stay local
-    unless the task sets `sync_batch_norm`. Parameters that no worker used are not updated, but a codec other than
-    "bf16", an aggregator or a server gives them a zero gradient. In your own loop, `skip_unused=True` prevents that,
-    and gradient accumulation is set with `attach(num_microbatches=...)`. Of an embedding with `sparse=True`, only the
-    touched rows are sent, in an all-gather after backward. That allows no codec but "fp16" and "bf16", and no error
-    feedback, aggregator, delay or server.
+    unless the task sets `sync_batch_norm`. Parameters that no worker used are not updated, but an aggregator, a server,
+    or a codec other than "bf16" without `adaptive_bits` gives them a zero gradient. In your own loop,
+    `skip_unused=True` prevents that, and gradient accumulation is set with `attach(num_microbatches=...)`. Of an
+    embedding with `sparse=True`, only the touched rows are sent, in an all-gather after backward. That allows no codec
+    but "fp16" and "bf16", and no error feedback, aggregator, delay or server.
 
     Example:
         >>> str(DDP(bucket_size=None, exchange="ring"))
@@ -131,6 +138,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
     bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     momentum_correction: bool | None = False
     delay: Annotated[int, Range(0, 1)] = 0
+    delay_after: Annotated[int, Range(0)] = 0
+    adaptive_bits: bool = False
     offload_state: bool = True
 
     def __post_init__(self) -> None:
@@ -148,6 +157,29 @@ class DDP(ExchangeOptions, WholeModelStrategy):
                 f"  got: {self}\n"
                 "  use: overlap=true and momentum_correction=false; or delay=0"
             )
+        if self.delay_after and not self.looks_ahead:
+            raise IncompatibleComponents(
+                f"delay_after postpones look-ahead.\n  got: {self}\n  use: ddp with delay=1; or delay_after=0"
+            )
+
+    def check_exchange(self, num_workers: int = 1) -> None:
+        is_plain = self.exchange == "auto" and self.aggregator == "mean" and not self.error_feedback
+        if self.adaptive_bits and not (is_plain and self.codec in _MIN_BITS and self.block_size is None):
+            raise IncompatibleComponents(
+                "adaptive_bits has its own blocks and route, and only sums gradients.\n"
+                f"  got: {self}\n"
+                "  use: codec=int4 or int8, without block_size, error_feedback, exchange and aggregator"
+            )
+        super().check_exchange(num_workers)
+
+    @property
+    def exchange_parts(self) -> ExchangeParts:
+        parts = super().exchange_parts
+        if not self.adaptive_bits:
+            return parts
+        from geartrain.comm.exchange.adaptive_bits import AdaptiveBits
+
+        return replace(parts, exchange=AdaptiveBits(_MIN_BITS[self.codec]))
 
     @property
     def looks_ahead(self) -> bool:
@@ -231,11 +263,25 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         if self.looks_ahead and ctx.elastic is not None:
             from geartrain.comm.gradients.elastic_look_ahead import ElasticLookAheadHooks
 
-            return ElasticLookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
+            return ElasticLookAheadHooks(
+                parts,
+                ctx,
+                loop,
+                bucket_size=self.bucket_size,
+                may_offload=self.may_offload,
+                early_steps=self.delay_after,
+            )
         if self.looks_ahead and not is_alone:  # Alone, a provisional step is the real one.
             from geartrain.comm.gradients.look_ahead import LookAheadHooks
 
-            return LookAheadHooks(parts, ctx, loop, bucket_size=self.bucket_size, may_offload=self.may_offload)
+            return LookAheadHooks(
+                parts,
+                ctx,
+                loop,
+                bucket_size=self.bucket_size,
+                may_offload=self.may_offload,
+                early_steps=self.delay_after,
+            )
         may_offload = self.may_offload and not is_alone
         if self.delay and not self.looks_ahead:
             from geartrain.comm.gradients.delay import DelayHooks

@@ -90,6 +90,25 @@ def test_a_state_with_a_mean_in_flight_resumes_exactly(saved_step):
         torch.testing.assert_close(result["weights"], plain_weights(task, 5, workers=2, batch=8, seed=3))
 
 
+@pytest.mark.parametrize("saved_step", [2, 5])
+def test_the_steps_before_delay_after_wait_for_their_own_means_also_after_a_resume(saved_step):
+    task = make_task(max_grad_norm=0.3)
+    strategy = parse("ddp:delay=1,delay_after=3")
+    saved = train(SIMULATED, strategy, task, 2, steps=saved_step)
+    expected = plain_weights(task, 7, workers=2, batch=8, seed=3, pauses=(0, 1, 2))
+    for result in resume(SIMULATED, strategy, task, 2, steps=7 - saved_step, saved=saved):
+        torch.testing.assert_close(result["weights"], expected)
+
+
+def test_adaptive_bits_resume_exactly():
+    task = make_task()
+    strategy = parse("ddp:delay=1,codec=int4,adaptive_bits=true,bucket_size=64B")
+    [whole, _] = train(SIMULATED, strategy, task, 2, steps=10)
+    saved = train(SIMULATED, strategy, task, 2, steps=3)
+    for result in resume(SIMULATED, strategy, task, 2, steps=7, saved=saved):
+        assert all(map(torch.equal, result["weights"], whole["weights"]))
+
+
 def test_bfloat16_weights_are_restored_exactly():
     task = make_task(model=lambda: build_model().bfloat16())
     for result in train(SIMULATED, parse("ddp:delay=1"), task, 2, steps=5):

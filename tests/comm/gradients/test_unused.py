@@ -33,6 +33,9 @@ def train(ctx, strategy, weights=(0.5, 0.5), **options):
         ("ddp:exchange=all_to_all", {}),
         ("ddp:exchange=all_gather", {}),
         ("ddp:codec=bf16", {}),
+        ("ddp:codec=int4,adaptive_bits=true", {}),
+        ("ddp:delay=1", {"skip_unused": True}),
+        ("ddp:delay=1,delay_after=3,codec=int4,adaptive_bits=true", {}),
         ("ddp:codec=int8", {"skip_unused": True}),
     ],
 )
@@ -42,7 +45,7 @@ def test_only_used_parameters_change(strategy, options):
     assert not first["idle"].any() and first["second"].any()
 
 
-@pytest.mark.parametrize("strategy", ["ddp"])
+@pytest.mark.parametrize("strategy", ["ddp", "ddp:delay=1"])
 def test_what_only_a_worker_without_weight_has_used_is_unused_on_all(strategy):
     first, second = run(lambda ctx: train(ctx, strategy, weights=(1.0, 0.0)))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
