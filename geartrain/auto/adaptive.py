@@ -11,9 +11,11 @@ from typing import Any
 
 from geartrain.auto import rule
 from geartrain.auto.choice import parse_choice
+from geartrain.auto.codec_rates import time_codecs
 from geartrain.auto.limits import can_look_ahead
-from geartrain.auto.review import UNKNOWN_LINKS, JobReview, Limits
+from geartrain.auto.review import JobReview, Limits
 from geartrain.auto.switch import SwitchingHooks
+from geartrain.auto.table import CodecRates, Gradients, Row
 from geartrain.common.job_record import Advice, ExchangeChange, JobRecord
 from geartrain.common.torch_compat.introspection import tensor_version
 from geartrain.core.adaptation import StrategyChange
@@ -58,20 +60,25 @@ class AdaptiveHooks(SwitchingHooks):
         self._node = ctx.elastic
         self._rank = ctx.rank
         self._first = first
-        self._allows_four_bits = not exact
+        self._allows_rounding = not exact
         self._review = JobReview()
         self._lock = threading.Lock()  # with look-ahead, another thread commits
         self._changes: list[StrategyChange] = []
         self._versions: list[int] | None = None  # of the weights, during the first step
         self._has_seen_step = False
+        self._codec_seconds: dict[int, float] | None = None
+        self._step_start: tuple[float, float] | None = None  # on the wall clock and on the thread's
+        self._busy_fraction = 1.0
         self._has_warned = False  # of inexact gradients. Not in the checkpoint, so a resumed job says it again
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         exchange = exchange_of(self._first)
         assert exchange is not None, "an elastic job has one"
         if modules_with_sparse_gradients(loop.model, include_frozen=True):
-            self._allows_four_bits = False
-        if self._first.splits_model or loop.skip_unused or not can_look_ahead(loop.model):
+            self._allows_rounding = False
+        if any(parameter.is_complex() for parameter in loop.model.parameters()):
+            self._allows_rounding = False
+        if self._first.splits_model or not can_look_ahead(loop.model):
             self.allows_look_ahead = False
         self.start(ctx, loop, exchange)
         self._node.adapter = self
@@ -101,24 +108,47 @@ class AdaptiveHooks(SwitchingHooks):
 
     def review(self, record: JobRecord) -> Advice:
         limits = Limits(
-            gradient_bytes=sum(parameter.nbytes for parameter in self._parameters),
-            allows_four_bits=self._allows_four_bits,
+            gradients=self._gradients(),
+            codec_rates=self._codec_rates,
+            allows_rounding=self._allows_rounding,
             allows_look_ahead=self.allows_look_ahead and self._has_seen_step,
         )
         with self._lock:
             decision = self._review.review(record, self.exchange, limits)
         change = None
-        if decision.exchange is not None and decision.exchange != self.exchange:
+        planned = record.exchange_change
+        is_planned = planned is not None and planned.step >= record.step  # A join replaces that plan.
+        if decision.exchange is not None and (decision.exchange != self.exchange or is_planned):
             change = ExchangeChange(
                 # With look-ahead, the others have begun the next step, and the one after it must wait for its own mean.
                 step=record.step if self.look_ahead is None else record.step + 2,
                 strategy=str(self._in_layout(decision.exchange)),
-                repeats_steps=isinstance(self._loop, TaskLoop) and decision.exchange != rule.LOOK_AHEAD,
+                repeats_steps=isinstance(self._loop, TaskLoop) and decision.exchange.effect != "late",
                 reason=decision.reason,
             )
         return Advice(
             change=change, standby=decision.standby, trial_seconds=decision.trial_seconds, recalled=decision.recalled
         )
+
+    def _gradients(self) -> Gradients:
+        return Gradients(
+            num_values=sum(parameter.numel() for parameter in self._parameters),
+            num_bytes=sum(parameter.nbytes for parameter in self._parameters),
+            last_bytes=self._parameters[0].nbytes,
+            num_microbatches=self._loop.num_microbatches,
+        )
+
+    def _codec_rates(self) -> CodecRates:
+        if self._codec_seconds is None:  # The first node is joining, so this is the training thread, in a pause.
+            self._codec_seconds = time_codecs(self._gradients().num_values, self._parameters[0].device)
+        return CodecRates(seconds_per_value=self._codec_seconds, busy_fraction=self._busy_fraction)
+
+    def _note_busy_fraction(self) -> None:
+        """A codec on the CPU delays a step only as far as that computes there, and does not wait for other things."""
+        if self._step_start is not None and self._parameters[0].is_cpu:
+            wall, thread = self._step_start
+            self._busy_fraction = min(1.0, (time.thread_time() - thread) / max(time.perf_counter() - wall, 1e-9))
+        self._step_start = None
 
     # --- on all nodes ---
 
@@ -134,24 +164,25 @@ class AdaptiveHooks(SwitchingHooks):
             self._versions = self._weight_versions()
         if self._node.is_main and self._rank == 0:
             with self._lock:
-                self._review.begin_step(record, step, self.exchange, time.time())
+                self._review.begin_step(step, self.exchange, time.time())
+            self._step_start = (time.perf_counter(), time.thread_time())
 
     def _note_exchange(self, record: JobRecord, step: int) -> None:
         """Record and log a change in what the replicas send. A single one sends nothing, and so is exact."""
         is_alone = len(record.members) == 1 and record.main.shards.count(0) == 1
         strategy = self._in_layout(rule.EXACT) if is_alone else self.strategy
-        if strategy.effect != "exact" and not self._has_warned and self._rank == 0:
+        if not is_alone and Row.of(self.exchange).bits == 4 and not self._has_warned and self._rank == 0:
             self._has_warned = True
             logger.warning("Four-bit gradients may need a few percent more steps; auto:exact=true avoids them")
         previous = self._changes[-1].strategy if self._changes else str(self._first)
-        if str(strategy) == previous:
+        was_exact = (self._changes[-1].effect if self._changes else self._first.effect) == "exact"
+        if str(strategy) == previous or (was_exact and strategy.effect == "exact"):  # other buckets are no news
             return
         reason = ""
         if record.exchange_change is not None and record.exchange_change.step == step:
             reason = record.exchange_change.reason
-        default_reason = "the nodes have changed" if strategy.effect == "exact" else UNKNOWN_LINKS
         change = StrategyChange(
-            step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or default_reason
+            step=step, strategy=str(strategy), effect=strategy.effect, reason=reason or "the nodes have changed"
         )
         self._changes.append(change)
         if self._rank > 0:
@@ -162,6 +193,7 @@ class AdaptiveHooks(SwitchingHooks):
         return [tensor_version(parameter) for parameter in self._parameters]
 
     def after_backward(self) -> None:
+        self._note_busy_fraction()
         if self._versions is not None and self._versions != self._weight_versions():
             self.allows_look_ahead = False  # what a forward pass writes to provisional weights is lost
         self._versions = None

@@ -54,6 +54,7 @@ class AutoCandidate:
         ranks: The workers that train.
         exchange: The strategy that synchronizes the replicas, without the options of the layout.
         step_factor: See `rule.step_factor`.
+        early_fraction: The part of the steps that come before look-ahead begins.
         method: The strategy that has found it, if the layout search has not. `layout` then says nothing.
     """
 
@@ -62,6 +63,7 @@ class AutoCandidate:
     exchange: Strategy
     prediction: Prediction
     step_factor: float
+    early_fraction: float = 0.0
     method: type[Strategy] | None = None
 
     @property
@@ -77,9 +79,14 @@ class AutoCandidate:
         return self.prediction.verdict == "fits"
 
     @property
+    def step_time(self) -> float:
+        """The mean seconds of a step. Those before look-ahead begins hide no communication."""
+        return self.prediction.step_time + self.early_fraction * self.prediction.hidden_communication
+
+    @property
     def estimate(self) -> rule.Estimate:
         """What the rule compares. A candidate that may run out of memory counts as slower."""
-        step_time = self.prediction.step_time
+        step_time = self.step_time
         if self.prediction.verdict == "tight":
             step_time *= _TIGHT_FIT_PENALTY
         return rule.Estimate(step_time=step_time, step_factor=self.step_factor, is_exact=self.is_exact)
@@ -278,8 +285,14 @@ class CandidateSearch:
         if prediction is None:
             return None
         factor = rule.step_factor(exchange, replicas=layout.dp_replicate)
+        early_steps = exchange.delay_after if isinstance(exchange, DDP) else 0
         return AutoCandidate(
-            ranks=self.ranks, layout=layout, exchange=exchange, prediction=prediction, step_factor=factor
+            ranks=self.ranks,
+            layout=layout,
+            exchange=exchange,
+            prediction=prediction,
+            step_factor=factor,
+            early_fraction=min(1.0, early_steps / (self._job.steps or math.inf)),
         )
 
     def _suits_task(self, candidate: AutoCandidate) -> bool:

@@ -30,7 +30,7 @@ _EXACT = "exact training, so no loss of quality"
 
 _CHOICE_TOKEN = re.compile(
     r"(replicate=)?(single|ddp|fsdp|hsdp|parallel)"
-    r"|codec=int4"
+    r"|codec=(bf16|int8|int4)|adaptive_bits=true|delay_after=\d+"
     r"|(bucket_size|dp_shard|num_microbatches|activation_checkpoint|offload_state|delay)=[\w.]+"
     r"|(pp|pipeline_rounds|split_points|reshard_after_forward)=[\w.+-]+"
 )
@@ -189,7 +189,7 @@ def _speeds_of_all_nodes(job: AutoJob, chosen: Placement) -> tuple[float, ...]:
 def _forecast(job: AutoJob, best: AutoCandidate, single: AutoCandidate | None) -> Forecast:
     forecast = Forecast(
         workers=len(best.ranks),
-        step_time=best.prediction.step_time,
+        step_time=best.step_time,
         step_factor=best.step_factor,
     )
     if job.task is not None and has_local_data(job.task) and job.placement.num_nodes > 1:

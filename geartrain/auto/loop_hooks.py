@@ -67,7 +67,7 @@ class FixedLoopHooks(SwitchingHooks):
     """Times the first steps on a fixed cluster with exact gradients, measures the links, and then chooses once."""
 
     def __init__(self, ctx: Context, loop: TrainingLoop, *, exact: bool) -> None:
-        self.allows_look_ahead = not loop.skip_unused and not ctx.members_can_change and can_look_ahead(loop.model)
+        self.allows_look_ahead = not ctx.members_can_change and can_look_ahead(loop.model)
         self._exact = exact
         self._has_shared_order = False
         self._remaining_steps: int | None = None

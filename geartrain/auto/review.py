@@ -1,23 +1,25 @@
-"""How the main node of an elastic job applies the table in `rule.py`, from the times of the job's real rounds.
+"""How the main node of an elastic job applies the table in `table.py`.
 
-    1. New members start with four bits, unless the gradients are so small that no link makes an exact round slow.
-    2. After a few steps with balanced shares, the other exchange is tried if it may be better. The times then decide.
-    3. If the step is still slower than with fewer of these nodes, the others go on standby.
+    1. A node joins with its measured link. That, the codecs' rates and the nodes' speeds give the row.
+    2. The row changes only if another becomes clearly better: once the speeds are known, when look-ahead becomes
+       safe, or if all recent rounds show a slower link.
+    3. If the steps are slower than with fewer of these nodes, the others go on standby.
 
-Nothing is measured on the side, and no node waits for a decision: it travels with a commit.
+No node waits for a decision: it travels with the record.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-from collections import deque
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 
 from geartrain.auto import rule
 from geartrain.auto.local_steps import suggest_local_steps
-from geartrain.common.job_record import JobRecord
+from geartrain.auto.round_times import WARM_STEPS, RoundTimes
+from geartrain.auto.table import CodecRates, Gradients, Row, StepModel
+from geartrain.common.job_record import JobRecord, Member
 from geartrain.common.units import format_time
 from geartrain.core.strategy import Strategy
 from geartrain.elastic.admission import MemberTimes, can_take_batch, compute_seconds, shares_one_dataset
@@ -25,20 +27,16 @@ from geartrain.elastic.shares import WAIT_PER_TRIAL_COST
 
 logger = logging.getLogger(__name__)
 
-UNKNOWN_LINKS = "the links are not known to be fast"
-
 # All of these are chosen, not measured.
-SMALL_GRADIENT_BYTES = 2**20  # under a second at 10 Mbit/s
-_MEASURED_ROUNDS = 5
-_ROUNDS_IF_OBVIOUS = 2
-_RECENT_STEPS = 32
+_SMALL_GRADIENT_BYTES = 2**20
+_MAX_FIRST_TRANSFER_SECONDS = 1.0  # for exact gradients, while nobody knows how long a step takes
+_STEPS_FOR_SPEEDS = 3
+_STEPS_ALONE = 5
 _STEPS_TO_LEAVE = 2
-_STEPS_BETWEEN_TRIALS = 200  # a trial of exact gradients costs up to four steps
-_CHANGED_LINK_RATIO = 2.0
+_MIN_ASSUMED_STEPS = 100
+_CLEAR_GAIN = 1.05
+_MAX_SLOWDOWN = 20  # A longer wait does not come from the bytes.
 _GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
-_ASSUMED_LATENCY = 0.25  # the part of a round that fewer bytes would not shorten
-
-_EXACT_BYTES_RATIO = 32 / 4.25
 _GRADIENTS_PER_DOWNLOAD = 3  # the weights and two moments
 
 
@@ -47,11 +45,12 @@ class Limits:
     """What the model and the training loop allow.
 
     Attributes:
-        gradient_bytes: Of one worker.
+        codec_rates: Called only if the job has several nodes, since it measures them.
     """
 
-    gradient_bytes: int
-    allows_four_bits: bool
+    gradients: Gradients
+    codec_rates: Callable[[], CodecRates]
+    allows_rounding: bool
     allows_look_ahead: bool
 
 
@@ -72,339 +71,244 @@ class Decision:
     recalled: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Step:
-    """A step that the main node has begun at the time `start`. `shares` are the samples of each member."""
-
-    index: int
-    start: float
-    exchange: Strategy
-    shares: dict[str, int]
-
-
-@dataclass(frozen=True, kw_only=True)
-class _TimedRound:
-    """The exchange of one step, in seconds.
-
-    Attributes:
-        duration: From the beginning of the step until its commit.
-        interval: Since the previous commit.
-        is_steady: Whether the previous step had the same exchange and shares.
-    """
-
-    step: _Step
-    duration: float
-    interval: float
-    is_steady: bool
-
-    def link_seconds(self, compute: float) -> float:
-        """Return the time of the exchange and its commit. With look-ahead, it may first wait for the previous one."""
-        return max(0.0, min(self.duration - compute, self.interval))
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Timing:
-    """The typical seconds of a step, of the slowest node's computing, and from there until the commit."""
-
-    step: float
-    compute: float
-    link: float
-    at_step: int
-
-
 class JobReview:
-    """Follows the steps and the commits of a job, and decides on its exchange and its standby nodes.
-
-    All times are on the clock of `JobRecord.time`.
-    """
+    """Follows the steps and the commits of a job, and decides on its exchange and its standby nodes."""
 
     def __init__(self) -> None:
-        self._open_steps = deque[_Step](maxlen=2)
-        self._last_commit = 0.0
+        self._times = RoundTimes()
         self._members = frozenset[str]()
-        self._rounds = deque[_TimedRound](maxlen=_MEASURED_ROUNDS)
-        self._recent_steps = deque[float](maxlen=_RECENT_STEPS)  # their seconds, with these members
-        self._timings: dict[Strategy, _Timing] = {}  # of each exchange, with these members
-        self._fast_nodes = frozenset[str]()  # exact gradients were last found to be best among these
+        self._exchange: Strategy | None = None  # of the latest step
+        self._is_guess = False  # whether it was chosen without the nodes' speeds
+        self._slowdown = 1.0
+        self._extra_latency = 0.0
         self._member_times = MemberTimes()
-        self._last_trial_step = -math.inf  # of exact gradients
         self._has_hinted = False
         self._reported_unhelpful: set[str] = set()  # names. The job tries such nodes again and again
 
-    def begin_step(self, record: JobRecord, index: int, exchange: Strategy, now: float) -> None:
-        """Call when the main node begins a step, also if it repeats it."""
-        if self._open_steps and (self._open_steps[-1].index == index or exchange != rule.LOOK_AHEAD):
-            self._open_steps.clear()
-        shares = {member.id: len(member.share) for member in record.members}
-        self._open_steps.append(_Step(index=index, start=now, exchange=exchange, shares=shares))
+    def begin_step(self, index: int, exchange: Strategy, now: float) -> None:
+        """Call when the main node begins a step, also if it repeats it. `now` is on the clock of `JobRecord.time`."""
+        if exchange != self._exchange:
+            self._exchange = exchange
+            self._times.restart()
+        self._times.begin_step(index, now, looks_ahead=Row.of(exchange) is Row.LOOK_AHEAD)
 
     def review(self, record: JobRecord, exchange: Strategy, limits: Limits) -> Decision:
-        """Decide on the record of a commit, or on that of the job's start. `exchange` is the current one."""
-        has_new_round = self._add_round(record)
-        change = record.exchange_change
-        if change is not None and change.step >= record.step:  # the members may already be preparing for it
-            return Decision()
+        """Decide on the record of a commit, of the job's start, or of a join. `exchange` is the current one."""
+        self._times.add_commit(record)
         members = frozenset(member.id for member in record.members)
-        has_new_members = members != self._members
-        if has_new_members:
-            self._begin_with(members)
-        timing = self._timing(record, exchange) if has_new_round else None
-        if len(members) == 1:
-            recalled = () if timing is None else self._member_times.add(members, timing.step)
-            return Decision(exchange=_exchange_while_alone(record, limits), recalled=recalled)
-
-        four_bits = _four_bit_exchange(record, limits)
-        if has_new_members and members <= self._fast_nodes:
-            return Decision(exchange=rule.EXACT)
-        if has_new_members and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
-            return Decision(exchange=four_bits, reason=UNKNOWN_LINKS)
-        if exchange not in (rule.EXACT, four_bits):
-            verb = "can" if four_bits == rule.LOOK_AHEAD else "cannot"
-            return Decision(exchange=four_bits, reason=f"these nodes {verb} exchange during the next step")
-        if timing is None:
+        change = record.exchange_change
+        # The members may already be preparing for a change. While a node joins, they pause.
+        if change is not None and change.step >= record.step and members <= self._members:
             return Decision()
-        if four_bits != rule.EXACT:
-            decision = self._choose_exchange(record, exchange, four_bits, timing)
-            is_exact = (decision.exchange or exchange) == rule.EXACT
-            self._fast_nodes = members if is_exact else frozenset()
-            if decision.exchange is not None:
-                return decision
-        return self._choose_members(record, exchange, timing)
+        has_other_members = members != self._members
+        if has_other_members:
+            self._begin_with(members)
+        if len(members) == 1:
+            return self._review_alone(record, limits)
 
-    # --- measuring ---
+        model = self._model(record, limits)
+        rows = _rows(record, limits, looks_ahead=record.step >= rule.LOOK_AHEAD.delay_after)
+        current = Row.of(exchange)
+        if has_other_members or current not in rows:
+            self._is_guess = not model.compute
+            return _decide(_first_row(record, model, rows), model)
+        if not model.compute or (self._is_guess and len(self._times.steps) < _STEPS_FOR_SPEEDS):
+            return Decision()
 
-    def _add_round(self, record: JobRecord) -> bool:
-        """Return False if the commit is not that of a step, or if the members have changed during the step."""
-        if not self._open_steps:
-            return False
-        step = self._open_steps.popleft()
-        duration = record.time - step.start
-        interval = record.time - self._last_commit
-        self._last_commit = record.time
-        if step.shares.keys() != {member.id for member in record.members}:
-            return False
-        if self._rounds and self._rounds[-1].step.shares.keys() != step.shares.keys():
-            self._rounds.clear()
-            self._recent_steps.clear()
-        previous = self._rounds[-1].step if self._rounds else None
-        is_steady = previous is not None and (previous.exchange, previous.shares) == (step.exchange, step.shares)
-        self._rounds.append(_TimedRound(step=step, duration=duration, interval=interval, is_steady=is_steady))
-        self._recent_steps.append(interval if is_steady else min(duration, interval))
-        return True
+        model = self._with_lasting_wait(model, current)
+        row = _best_row(record, model, rows)
+        was_guess = self._is_guess
+        self._is_guess = False
+        if row is not current and (was_guess or _is_worth_changing(model, current, row)):
+            return _decide(row, model)
+        return self._choose_members(record, model, current, _rows(record, limits, looks_ahead=_ends_late(record)))
 
     def _begin_with(self, members: frozenset[str]) -> None:
         self._members = members
-        self._timings.clear()
+        self._times.restart()
+        self._slowdown = 1.0
+        self._extra_latency = 0.0
         self._member_times.begin_with(members)
 
-    def _timing(self, record: JobRecord, exchange: Strategy) -> _Timing | None:
-        """Return the times of the current exchange, or None until they are beyond doubt."""
-        links = []
-        compute = None
-        for each in self._rounds:
-            compute = _slowest_seconds(record, each.step.shares)
-            if compute is not None and (each.step.exchange == rule.EXACT) == (exchange == rule.EXACT):
-                links.append(each.link_seconds(compute))
-        if compute is None or len(links) < _ROUNDS_IF_OBVIOUS:
-            return None
+    def _review_alone(self, record: JobRecord, limits: Limits) -> Decision:
+        recalled: tuple[str, ...] = ()
+        if len(self._times.steps) >= _STEPS_ALONE:
+            recalled = self._member_times.add(self._members, median_low(step.seconds for step in self._times.steps))
+        # A single replica encodes nothing, so four bits are exact for it. Their hooks keep no copy of large gradients.
+        is_large = limits.gradients.num_bytes > _SMALL_GRADIENT_BYTES
+        saves_memory = is_large and limits.allows_rounding and record.main.shards.count(0) == 1
+        return Decision(exchange=rule.BLOCKING if saves_memory else rule.EXACT, recalled=recalled)
 
-        # A slow node delays the steps until it has a smaller share, which says nothing about its use.
-        has_new_shares = self._rounds[-1].step.shares != {member.id: len(member.share) for member in record.members}
-        is_balanced = record.next_shares_step is None and record.imbalanced_since is None and not has_new_shares
-        if is_balanced and len(links) == _MEASURED_ROUNDS and all(each.is_steady for each in self._rounds):
-            step = median_low(each.interval for each in self._rounds)
-            # A busy machine also delays rounds, and must not be mistaken for a reason to give up exact gradients.
-            link = min(links) if exchange == rule.EXACT else median_low(links)
-            link = min(link, step if exchange == rule.LOOK_AHEAD else max(0.0, step - compute))
-            return _Timing(step=step, compute=compute, link=link, at_step=record.step)
+    # --- measuring ---
 
-        link = min(links[-_ROUNDS_IF_OBVIOUS:])
-        is_trial = exchange == rule.EXACT and bool(self._timings) and rule.EXACT not in self._timings
-        has_failed_trial = is_trial and compute + link > rule.MIN_GAIN * compute
-        is_hopeless = len(record.members) > 1 and link > rule.MIN_GAIN * max(
-            compute, self._member_times.seconds_alone(record)
+    def _model(self, record: JobRecord, limits: Limits) -> StepModel:
+        """Return the model of the current members. Its `compute` is 0 while their speeds are unknown."""
+        # The speeds tell what the members will need once their shares suit them.
+        compute = compute_seconds(record, record.members)
+        steps = self._times.steps
+        if len(steps) == WARM_STEPS or (steps and compute is None):
+            compute = median_low(step.compute for step in steps)
+        return StepModel(
+            gradients=limits.gradients,
+            codecs=limits.codec_rates() if limits.allows_rounding else CodecRates(seconds_per_value={}),
+            members=record.members,
+            compute=compute or 0.0,
+            slowdown=self._slowdown,
+            extra_latency=self._extra_latency,
         )
-        if has_failed_trial or is_hopeless:
-            step = link if exchange == rule.LOOK_AHEAD else compute + link
-            return _Timing(step=step, compute=compute, link=link, at_step=record.step)
-        return None
 
-    # --- deciding ---
-
-    def _choose_exchange(self, record: JobRecord, exchange: Strategy, four_bits: Strategy, timing: _Timing) -> Decision:
-        first = self._timings.setdefault(exchange, timing)
-        has_other_link = max(first.link, timing.link) > _CHANGED_LINK_RATIO * min(first.link, timing.link)
-        if has_other_link and timing.at_step >= first.at_step + _STEPS_BETWEEN_TRIALS:
-            self._timings = {exchange: timing}
-
-        is_link_cheap = timing.compute + timing.link <= rule.TOLERANCE * timing.compute
-        reason = f"the link takes {format_time(timing.link)} in a step of {format_time(timing.step)}"
-        if exchange == rule.EXACT:
-            if is_link_cheap or _remaining_steps(record) * timing.link < rule.MIN_SAVED_SECONDS:
-                return Decision()
-            tried = self._timings.get(four_bits)
-            if tried is not None and not _estimate(record, four_bits, tried).beats(timing.step):
-                return Decision()
-            self._timings[exchange] = timing
-            return Decision(exchange=four_bits, reason=reason)
-
-        # An exact round takes between one and eight times as long as this one, so only a trial can tell.
-        tried = self._timings.get(rule.EXACT)
-        if tried is not None and not _estimate(record, four_bits, timing).beats(tried.step):
-            reason = f"four bits took {format_time(timing.step)} a step, against {format_time(tried.step)}"
-        elif tried is None and (is_link_cheap or self._can_afford_trial(record, timing)):
-            reason = "the links may be fast enough for exact gradients"
-            self._last_trial_step = record.step
+    def _with_lasting_wait(self, model: StepModel, row: Row) -> StepModel:
+        """Correct the links if all recent rounds have waited clearly longer than `model` says."""
+        wait = self._times.lasting_wait()
+        expected = model.wait(row)
+        if wait is None or wait - expected <= (rule.TOLERANCE - 1) * model.compute:
+            return model
+        transfer = wait - model.latency + (0.0 if row is Row.LOOK_AHEAD else model.overlap)
+        if transfer < _MAX_SLOWDOWN * model.transfer(row):
+            self._slowdown *= transfer / model.transfer(row)
         else:
+            self._extra_latency += wait - expected
+        return replace(model, slowdown=self._slowdown, extra_latency=self._extra_latency)
+
+    # --- fewer nodes ---
+
+    def _choose_members(self, record: JobRecord, model: StepModel, row: Row, final_rows: Sequence[Row]) -> Decision:
+        """Judge the members by the best of `final_rows`, since they may have to wait for look-ahead."""
+        steps = [step.seconds for step in self._times.steps]
+        alone = self._member_times.seconds_alone(record)
+        predicted = min(map(model.seconds, final_rows))
+        is_hopeless = bool(steps) and 0 < rule.MIN_GAIN * alone < min(predicted, *steps[-_STEPS_TO_LEAVE:])
+        if not is_hopeless and (len(steps) < WARM_STEPS or self._is_stalling(model, row)):
             return Decision()
-        self._timings[exchange] = timing
-        return Decision(exchange=rule.EXACT, reason=reason)
 
-    def _can_afford_trial(self, record: JobRecord, timing: _Timing) -> bool:
-        """Return whether trying exact gradients costs the job at most 2 %, even if the round's time is all transfer.
-
-        It may be none: a round also waits for the codec, and in the background for a CPU that is busy with the step.
-        """
-        if timing.step > rule.MIN_GAIN * timing.compute:  # the link limits even four bits
-            return False
-        trial_steps = _ROUNDS_IF_OBVIOUS * _EXACT_BYTES_RATIO * timing.link / timing.step
-        return WAIT_PER_TRIAL_COST * trial_steps <= min(_remaining_steps(record), record.step - self._last_trial_step)
-
-    def _choose_members(self, record: JobRecord, exchange: Strategy, timing: _Timing) -> Decision:
-        seconds = _estimate(record, exchange, timing).time_to_target
+        step = median_low(steps)
+        rest = 0.0 if is_hopeless else step - model.compute - model.cost(row)  # such as the optimizer's step
+        final_row = row if Row.LOOK_AHEAD not in final_rows else min((row, Row.LOOK_AHEAD), key=model.seconds)
+        seconds = max(model.compute, model.seconds(final_row) + rest)
         recalled = self._member_times.add(self._members, seconds)
         if not shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
             return Decision(recalled=recalled)
-        best, seconds_without = self._member_times.best_subset(record, _predict_fewer_nodes(record, exchange, timing))
-        self._hint(record, exchange, timing, min(seconds, seconds_without))
-        exact_round = timing.link if exchange == rule.EXACT else _EXACT_BYTES_RATIO * timing.link
-        download = _GRADIENTS_PER_DOWNLOAD * exact_round
-        others = [member for member in record.members if member.id not in best]
+        fewer = _predict_fewer_nodes(record, model, final_rows, max(0.0, rest))
+        best, seconds_without = self._member_times.best_subset(record, fewer)
+        self._hint(record, model, step, min(seconds, seconds_without))
         if not can_take_batch(record, best):
             return Decision(recalled=recalled)
 
+        others = [member for member in record.members if member.id not in best]
+        download = _GRADIENTS_PER_DOWNLOAD * model.transfer(Row.EXACT)
         # A few slow steps do not outweigh the gain of those before them.
-        recent_seconds = seconds * fmean(self._recent_steps) / timing.step
-        if min(seconds, recent_seconds) > seconds_without:
+        if seconds * min(1.0, fmean(steps) / step) > seconds_without:
             reason = f"against about {format_time(seconds_without)} without, so the job continues without for now"
             is_news = not self._reported_unhelpful.issuperset(member.name for member in others)
             self._reported_unhelpful.update(member.name for member in others)
-        elif (
-            len(best) == 1
-            and not self._member_times.is_measured(best)
-            and self._should_try_alone(record, timing, download)
-        ):
+        elif len(best) == 1 and self._should_time_alone(record, model, seconds, download):
             reason = "of which much is waiting, so the job times a few steps without"
             is_news = False
         else:
             return Decision(recalled=recalled)
         names = ", ".join(member.name for member in others)
-        logger.log(
-            logging.WARNING if is_news else logging.INFO,
-            "A step takes %s with %s, %s",
-            format_time(timing.step),
-            names,
-            reason,
-        )
+        level = logging.WARNING if is_news else logging.INFO
+        logger.log(level, "A step takes %s with %s, %s", format_time(step), names, reason)
         standby = tuple(member.id for member in others)
         self._member_times.try_without(standby, seconds)
-        last_steps = [timing.step] * _STEPS_TO_LEAVE
-        lost = sum(max(0.0, step - seconds_without) for step in [*self._recent_steps, *last_steps])
+        lost = sum(max(0.0, each - seconds_without) for each in [*steps, *[step] * _STEPS_TO_LEAVE])
         return Decision(standby=standby, trial_seconds=lost + download)
 
-    def _should_try_alone(self, record: JobRecord, timing: _Timing, download: float) -> bool:
-        """A GPU may need no longer for the whole batch than for its share, which only a trial shows."""
-        if len(self._recent_steps) < _RECENT_STEPS or median_low(self._recent_steps) <= rule.MIN_GAIN * timing.compute:
-            return False
-        trial = (_MEASURED_ROUNDS + _STEPS_TO_LEAVE) * self._member_times.seconds_alone(record) + download
-        return _remaining_steps(record) * timing.step >= WAIT_PER_TRIAL_COST * trial
+    def _is_stalling(self, model: StepModel, row: Row) -> bool:
+        """A wait that `model` does not explain either passes, or lasts and then leads to fewer bits first."""
+        return self._times.steps[-1].wait > 2 * model.wait(row) + model.compute
 
-    def _hint(self, record: JobRecord, exchange: Strategy, timing: _Timing, time_to_beat: float) -> None:
-        if self._has_hinted or exchange == rule.EXACT or timing.link < timing.compute:
+    def _should_time_alone(self, record: JobRecord, model: StepModel, seconds: float, download: float) -> bool:
+        """A GPU may need no longer for the whole batch than for its share, which its speed does not show."""
+        if self._member_times.is_measured(frozenset([record.main_id])) or seconds <= rule.MIN_GAIN * model.compute:
+            return False
+        cost = (_STEPS_ALONE + _STEPS_TO_LEAVE) * self._member_times.seconds_alone(record) + download
+        return _remaining_steps(record) * seconds >= WAIT_PER_TRIAL_COST * cost
+
+    def _hint(self, record: JobRecord, model: StepModel, step: float, time_to_beat: float) -> None:
+        if self._has_hinted or model.transfer(Row.FOUR_BITS) < model.compute:  # the link is not full
             return
-        latency = min(timing.link, _ASSUMED_LATENCY)
         suggestion = suggest_local_steps(
-            compute=compute_seconds(record, record.members) or timing.compute,
-            transfer=timing.link - latency,
-            latency=latency,
-            replicas=_num_replicas(record),
+            compute=model.compute,
+            transfer=model.transfer(Row.FOUR_BITS),
+            latency=model.latency,
+            replicas=model.replicas,
             steps=record.spec.steps,
             time_to_beat=time_to_beat,
         )
         if suggestion is not None:
             self._has_hinted = True
-            logger.warning("Hint: a step takes %s. The strategy %s", format_time(timing.step), suggestion)
+            logger.warning("Hint: a step takes %s. The strategy %s", format_time(step), suggestion)
 
 
-def _predict_fewer_nodes(record: JobRecord, exchange: Strategy, timing: _Timing) -> dict[frozenset[str], float]:
-    """Return the seconds for the progress of one exact step, if the main node had only the fastest of the others.
+def _rows(record: JobRecord, limits: Limits, *, looks_ahead: bool) -> list[Row]:
+    """Return the rows that this job allows, and that send fewer bytes than those before them or look ahead."""
+    if not limits.allows_rounding:
+        return [Row.EXACT]
+    gradients = limits.gradients
+    rows = [Row.EXACT, Row.EIGHT_BITS, Row.FOUR_BITS]
+    if gradients.encoded_bytes(Row.SIXTEEN_BITS) < gradients.num_bytes:
+        rows.insert(1, Row.SIXTEEN_BITS)
+    needed = _GRADIENTS_IN_FREE_MEMORY * gradients.num_bytes
+    has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
+    if looks_ahead and limits.allows_look_ahead and has_room and shares_one_dataset(record):
+        rows.append(Row.LOOK_AHEAD)
+    return rows
 
-    Each of n nodes sends (n - 1)/n of the gradients twice, so two nodes need two thirds of the time of four on a link.
-    """
-    others = sorted(record.members[1:], key=lambda member: member.speed or 0.0, reverse=True)
-    latency = min(timing.link, _ASSUMED_LATENCY)
-    full_transfer = (timing.link - latency) * len(record.members) / max(1, len(others))
-    overhead = max(
-        0.0, timing.step - _step_seconds(exchange, timing.compute, timing.link)
-    )  # such as the optimizer's step
+
+def _first_row(record: JobRecord, model: StepModel, rows: Sequence[Row]) -> Row:
+    if model.compute:
+        return _best_row(record, model, rows)
+    if model.transfer(Row.EXACT) > _MAX_FIRST_TRANSFER_SECONDS and Row.FOUR_BITS in rows:
+        return Row.FOUR_BITS
+    return Row.EXACT
+
+
+def _best_row(record: JobRecord, model: StepModel, rows: Sequence[Row]) -> Row:
+    row = model.choose(rows)
+    saved = _remaining_steps(record) * (model.seconds(Row.EXACT) - model.seconds(row))
+    return row if saved >= rule.MIN_SAVED_SECONDS else Row.EXACT
+
+
+def _is_worth_changing(model: StepModel, current: Row, row: Row) -> bool:
+    """A margin keeps noisy speeds from changing the row back and forth."""
+    if row < current:  # A milder row must also be the choice for steps of half the length.
+        return replace(model, compute=model.compute / 2).choose([row, current]) is row
+    return _CLEAR_GAIN * model.seconds(row) < model.seconds(current)
+
+
+def _decide(row: Row, model: StepModel) -> Decision:
+    reason = f"exact gradients take {format_time(model.transfer(Row.EXACT) + model.latency)} on the slowest link"
+    if model.compute:
+        reason += f", and the nodes compute for {format_time(model.compute)}"
+    return Decision(exchange=row.exchange(model.gradients.num_bytes), reason=reason)
+
+
+def _predict_fewer_nodes(
+    record: JobRecord, model: StepModel, rows: Sequence[Row], rest: float
+) -> dict[frozenset[str], float]:
+    """Return the best smaller set of each size, with its seconds: without the slowest nodes, or the slowest links."""
+
+    def seconds(members: Sequence[Member]) -> float:
+        compute = max(model.compute, compute_seconds(record, members) or 0.0)
+        fewer = replace(model, members=members, compute=compute)
+        return min(map(fewer.seconds, rows)) + rest
+
+    others = record.members[1:]
+    by_speed = sorted(others, key=lambda member: member.speed or 0.0, reverse=True)
+    by_link = sorted(others, key=lambda member: member.link.bytes_per_second if member.link else 0.0, reverse=True)
     predictions = {}
-    for count in range(2, len(record.members)):
-        members = (record.main, *others[: count - 1])
-        compute = max(timing.compute, compute_seconds(record, members) or math.inf)
-        link = latency + full_transfer * (count - 1) / count
-        factor = rule.step_factor(exchange, replicas=_num_replicas(record.replace(members=members)))
-        step = _step_seconds(exchange, compute, link) + overhead
-        predictions[frozenset(member.id for member in members)] = factor * step
+    for count in range(1, len(others)):
+        best = min(((record.main, *order[:count]) for order in (by_speed, by_link)), key=seconds)
+        predictions[frozenset(member.id for member in best)] = seconds(best)
     return predictions
 
 
-def _step_seconds(exchange: Strategy, compute: float, link: float) -> float:
-    if exchange == rule.LOOK_AHEAD:
-        return max(compute, link)
-    return compute + link
-
-
-def _exchange_while_alone(record: JobRecord, limits: Limits) -> Strategy:
-    """A single replica encodes nothing, so four bits are exact for it. It is then ready for a node on any link."""
-    is_ready_for_others = _num_replicas(record) == 1 or bool(record.joining)
-    if is_ready_for_others and limits.allows_four_bits and limits.gradient_bytes > SMALL_GRADIENT_BYTES:
-        return rule.BLOCKING
-    return rule.EXACT
-
-
-def _four_bit_exchange(record: JobRecord, limits: Limits) -> Strategy:
-    """Return the exchange for a link that costs more than a tenth of a step."""
-    if not limits.allows_four_bits:
-        return rule.EXACT
-    needed = _GRADIENTS_IN_FREE_MEMORY * limits.gradient_bytes
-    has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
-    if limits.allows_look_ahead and has_room and shares_one_dataset(record):
-        return rule.LOOK_AHEAD
-    return rule.BLOCKING
+def _ends_late(record: JobRecord) -> bool:
+    """Return whether most of the remaining steps may look ahead."""
+    return record.step + _remaining_steps(record) / 2 >= rule.LOOK_AHEAD.delay_after or record.spec.steps is None
 
 
 def _remaining_steps(record: JobRecord) -> int:
     """A job of unknown length is expected to take as many steps again."""
-    return record.step if record.spec.steps is None else record.spec.steps - record.step
-
-
-def _num_replicas(record: JobRecord) -> int:
-    return sum(member.shards.count(0) for member in record.members)
-
-
-def _estimate(record: JobRecord, exchange: Strategy, timing: _Timing) -> rule.Estimate:
-    factor = rule.step_factor(exchange, replicas=_num_replicas(record))
-    return rule.Estimate(step_time=timing.step, step_factor=factor, is_exact=exchange == rule.EXACT)
-
-
-def _slowest_seconds(record: JobRecord, shares: dict[str, int]) -> float | None:
-    """Return how long the slowest member needs for its share, or None if a speed is not known yet."""
-    if record.spec.batch is None:  # each node loads its own batches
-        return max((report.compute_seconds for report in record.reports.values()), default=0.0) or None
-    seconds = 0.0
-    for member in record.members:
-        share = shares.get(member.id, 0)
-        if share > 0 and not member.speed:
-            return None
-        seconds = max(seconds, share / (member.speed or 1.0))
-    return seconds
+    return max(record.step, _MIN_ASSUMED_STEPS) if record.spec.steps is None else record.spec.steps - record.step

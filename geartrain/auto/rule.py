@@ -5,7 +5,8 @@
     each node has its own data, or the extra copies do not fit   four bits, blocking
     even that is slower than fewer nodes                         fewer nodes
 
-All three exchanges keep one model and one optimizer state. `auto` never takes local steps; see `local_steps.py`.
+That is the table of a fixed cluster. An elastic job also has 16 and 8 bits; see `table.py`. All exchanges keep one
+model and one optimizer state. `auto` never takes local steps; see `local_steps.py`.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from geartrain.core.strategy import Strategy
 from geartrain.strategies.data_parallel.ddp import DDP
 
 EXACT = DDP()
-BLOCKING = DDP(codec="int4")
-LOOK_AHEAD = DDP(codec="int4", delay=1)
+BLOCKING = DDP(codec="int4", adaptive_bits=True)
+LOOK_AHEAD = DDP(codec="int4", adaptive_bits=True, delay=1, delay_after=60)
+"""After 30 steps, look-ahead still cost a transformer 1 % at twice its tuned learning rate, and after 60 nothing."""
 
 TOLERANCE = 1.1
 """A simpler candidate is preferred even if it takes this many times as long."""

@@ -30,9 +30,11 @@ class Auto(CostBasedChoice, Strategy):
         each has its own data, or memory is short      four bits, blocking
         even that is slower than fewer nodes           fewer nodes
 
+    A tensor that four bits would spoil gets 8 or 16, and look-ahead begins after 60 steps.
+
     It never takes local steps, which train a worse model. If they would be much faster, it prints the setting and its
     cost. A fixed cluster chooses once, and also among the exact strategies of the papers. Its nodes measure their links
-    and their steps in a few seconds. An elastic job trains from its first step, and chooses from its real rounds.
+    and their steps in a few seconds. An elastic job chooses whenever a node joins, and prefers 16 or 8 bits to four.
 
     Differs from the paper: it has none. The steps that four bits need were measured on small models.
 

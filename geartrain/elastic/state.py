@@ -2,10 +2,12 @@
 
 The joining node asks for it in its heartbeat. The transfer runs in threads, so that both keep following the protocol.
 Nothing changes the state meanwhile, so it needs no copy. Tensors that the receiver already has do not travel.
+If the job chooses its exchange, the two nodes then measure their link; see `link_rate.py`.
 """
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.common.devices import synchronize
-from geartrain.common.job_record import JobRecord
+from geartrain.common.job_record import JobRecord, LinkRate
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.core.elastic import Loop, LoopSetup
 from geartrain.core.membership import SharedState
@@ -24,6 +26,7 @@ from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.model.quantized import quantized_entries
 from geartrain.core.optim.group_options import load_optimizer_options, optimizer_options
 from geartrain.elastic.admission import DownloadEstimate
+from geartrain.elastic.link_rate import measure_link, serve_measurement
 from geartrain.elastic.presence import DownloadRequest, worker_address
 from geartrain.elastic.protocol import JobLostError, random_id
 from geartrain.elastic.session import Session, StateRoute
@@ -103,10 +106,18 @@ class SharedTensors:
         for optimizer, options in zip(self._setup.optimizers, state["options"], strict=True):
             load_optimizer_options(optimizer, options)
 
+    def gradient_bytes(self) -> int:
+        """Return the size of this worker's gradients."""
+        return sum(local_tensor(each).nbytes for each in self._setup.model.parameters() if each.requires_grad)
+
+    def needs_link_rate(self, route: StateRoute) -> bool:
+        """Return whether the two ends of `route` measure their link."""
+        return self._setup.spec.chooser is not None and not route.request.is_final
+
     def exchanged_bytes(self) -> float:
         """Estimate what this worker receives in each step. A lossy exchange that the user has chosen counts as free."""
         setup = self._setup
-        nbytes = sum(local_tensor(each).nbytes for each in setup.model.parameters() if each.requires_grad)
+        nbytes = self.gradient_bytes()
         if setup.spec.chooser is not None:
             return _FOUR_BIT_FRACTION * nbytes
         return nbytes if setup.is_exchange_exact else 0.0
@@ -147,6 +158,7 @@ class Uploads:
         self._shared = shared
         self._running: dict[str, tuple[_StateTransfer, SendProgress]] = {}
         self._closed = deque[str](maxlen=_REMEMBERED_UPLOADS)  # a channel's name is used only once
+        self._turn_to_measure = threading.Lock()
 
     def plan(self) -> tuple[StateRoute, ...]:
         """Return the transfers that the joining nodes have asked for."""
@@ -180,7 +192,8 @@ class Uploads:
                 state = self._shared.pack(session.position.record, node_state)
         for route in routes:
             progress = SendProgress()
-            transfer = _StateTransfer(session.transport, route, partial(_send, route, state, progress))
+            turn = self._turn_to_measure if self._shared.needs_link_rate(route) else None
+            transfer = _StateTransfer(session.transport, route, partial(_send, route, state, progress, turn))
             self._running[route.request.id] = (transfer, progress)
 
     def _review(self, request_id: str) -> None:
@@ -242,7 +255,8 @@ class Download:
             synchronize(session.ctx.device)
             with session.busy():
                 known = self._shared.known()
-            self._transfer = _StateTransfer(session.transport, route, partial(_receive, route, known))
+            round_bytes = self._shared.gradient_bytes() if self._shared.needs_link_rate(route) else None
+            self._transfer = _StateTransfer(session.transport, route, partial(_download, route, known, round_bytes))
         future = self._transfer.future
         outcomes = session.workers.share([future.done(), self._transfer.error])
         if errors := [error for _, error in outcomes if error]:
@@ -252,7 +266,10 @@ class Download:
             return None
         self._errors.clear()
         self._stop()
-        return unpack_state(future.result())
+        state, link = future.result()
+        if link is not None:
+            session.participant.node = session.participant.node.replace(link=link)
+        return unpack_state(state)
 
     def close(self) -> None:
         """Stop the transfer, because this node trains, stands by or leaves."""
@@ -273,10 +290,23 @@ def _holders(route: StateRoute, rank: int) -> tuple[int, list[int]]:
     return ranks[0], [other for other in ranks if other >= len(route.donor.shards)]
 
 
-def _send(route: StateRoute, state: PackedState | None, progress: SendProgress, channel: Channel) -> None:
+def _send(
+    route: StateRoute, state: PackedState | None, progress: SendProgress, turn: threading.Lock | None, channel: Channel
+) -> None:
     if state is not None:
         _, receivers = _holders(route, channel.rank)
         send_state(channel, receivers[0], state, progress)
+    if turn is not None and channel.rank == 0:
+        serve_measurement(channel, len(route.donor.shards), turn)
+
+
+def _download(
+    route: StateRoute, known: PackedState, round_bytes: int | None, channel: Channel
+) -> tuple[PackedState, LinkRate | None]:
+    state = _receive(route, known, channel)
+    if round_bytes is None or channel.rank != len(route.donor.shards):  # The first workers of both nodes measure.
+        return state, None
+    return state, measure_link(channel, 0, round_bytes)
 
 
 def _receive(route: StateRoute, known: PackedState, channel: Channel) -> PackedState:

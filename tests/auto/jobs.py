@@ -1,5 +1,7 @@
 """A small task and clusters on which communication or one slow host decides the step."""
 
+from dataclasses import replace
+
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -7,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from benchmarks.common.tasks import CORE, cpu_cluster
+from geartrain.auto import review, rule
 from geartrain.auto.job import AutoJob
 from geartrain.simulator.cluster import Device
 from geartrain.simulator.cluster.placement import Placement
@@ -79,3 +82,12 @@ def plain_loop(task, batch, steps):
         F.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
     return model.state_dict()
+
+
+def take_last_row(patch):
+    """Let an elastic job act as on a thin link from its first step on, but keep all nodes. `patch` is `setattr`."""
+    patch(rule, "LOOK_AHEAD", replace(rule.LOOK_AHEAD, delay_after=0))
+    patch(review, "_first_row", lambda record, model, rows: rows[-1])
+    patch(review, "_best_row", lambda record, model, rows: rows[-1])
+    patch(review, "_is_worth_changing", lambda *arguments: True)
+    patch(review.JobReview, "_choose_members", lambda *arguments: review.Decision())

@@ -8,7 +8,9 @@ import torch
 from torch.utils.data import DataLoader
 
 import geartrain as gt
-from geartrain.auto import review, rule
+from geartrain.auto import review
+from geartrain.auto.table import Row
+from tests.auto.jobs import take_last_row
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import Unattached, gan
@@ -63,7 +65,7 @@ def test_each_step_of_each_node_is_one_of_the_plain_loop(join_step, tmp_path):
 
 
 def wide_loop(attach, node=None, start=0):
-    """Train a model that is too large to start with exact gradients. Return the job, the weights and the loss."""
+    """Train a model of over 1 MiB. Return the job, the weights and the loss."""
     torch.manual_seed(0)
     model = torch.nn.Linear(600, 512)
     data = torch.randn(BATCH * STEPS_PER_EPOCH, 600)
@@ -94,13 +96,13 @@ def test_a_lone_node_trains_exactly_and_says_nothing(job_server, tmp_path):
 
 def test_a_second_node_looks_ahead_from_the_step_of_a_resumed_script(job_server, tmp_path):
     def script(node):
-        review.JobReview._timing = lambda *arguments: None  # as if the link stayed unknown
+        take_last_row(setattr)
         job, weights, loss = wide_loop(gt.attach, node, start=3)
         return job.step_hooks.changes, weights, loss
 
     first, second = run_nodes(script, job_server, tmp_path, join_step=33)
     changes, weights, loss = first.result
-    assert changes[-1].strategy == str(rule.LOOK_AHEAD) and changes[0].step > 33
+    assert changes[-1].strategy == str(Row.LOOK_AHEAD.exchange(0)) and changes[0].step > 33
     assert torch.equal(weights, second.result[1])
     assert loss == pytest.approx(wide_loop(Unattached)[2], rel=0.03)
 
@@ -108,18 +110,17 @@ def test_a_second_node_looks_ahead_from_the_step_of_a_resumed_script(job_server,
 def test_a_node_that_does_not_help_stands_by_and_gets_the_final_model(tmp_path):
     def script(node):
         node.seconds_per_sample = 0.0  # so a round takes longer than a step
-        return descend(gt.attach, node, epochs=6)[1]
+        return descend(gt.attach, node, epochs=10)[1]
 
     with start_server(tmp_path / "server", min_nodes=2) as server:
         first, second = run_nodes(script, server, tmp_path, join_step=None)
-    assert len(second.batches) < 30 < len(first.batches)
+    assert len(second.batches) < 70 < len(first.batches)
     assert first.result == second.result
 
 
 def test_muon_and_adamw_look_ahead(job_server, tmp_path):
     def script(node):
-        review.SMALL_GRADIENT_BYTES = 0
-        review.JobReview._timing = lambda *arguments: None
+        take_last_row(setattr)
         model = torch.nn.Linear(8, 8)
         optimizers = [torch.optim.Muon([model.weight]), torch.optim.AdamW([model.bias])]
         with gt.attach(model, optimizers) as job:
@@ -132,14 +133,13 @@ def test_muon_and_adamw_look_ahead(job_server, tmp_path):
         return job.step_hooks.changes[-1].strategy, model.weight.tolist()
 
     first, second = run_nodes(script, job_server, tmp_path)
-    assert first.result[0] == str(rule.LOOK_AHEAD)
+    assert first.result[0] == str(Row.LOOK_AHEAD.exchange(0))
     assert first.result[1] == second.result[1]
 
 
 def test_a_gan_never_looks_ahead(job_server, tmp_path):
     def script(node):
-        review.SMALL_GRADIENT_BYTES = 0
-        review.JobReview._timing = lambda *arguments: None
+        take_last_row(setattr)
         return gan(partial(gt.attach, strategy="auto"), node.on_batch)
 
     first, second = run_nodes(script, job_server, tmp_path)

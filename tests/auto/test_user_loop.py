@@ -1,11 +1,13 @@
 """`auto` in a user's loop, on simulated workers that sleep in place of computing."""
 
 import copy
+from dataclasses import replace
 
 import pytest
 import torch
 
 import geartrain as gt
+from geartrain.auto import rule
 from geartrain.auto.hint import describe_gain
 from geartrain.core.sync.exchange_timer import ExchangeTimer, StepSplit
 from geartrain.core.task.rng import fork_rng
@@ -66,6 +68,13 @@ def muon_and_adamw(model):
     return [torch.optim.Muon(matrices, ns_steps=1), torch.optim.AdamW(biases)]
 
 
+@pytest.fixture
+def short_start(monkeypatch):
+    """Let these short loops get as far as looking ahead."""
+    monkeypatch.setattr(rule, "LOOK_AHEAD", replace(rule.LOOK_AHEAD, delay_after=1))
+
+
+@pytest.mark.usefixtures("short_start")
 @pytest.mark.parametrize(
     ("create_optimizers", "last_steps_every", "delay"),
     [(one_optimizer, 1, 1), (muon_and_adamw, 1, 1), (muon_and_adamw, 2, 0)],
@@ -96,6 +105,7 @@ def test_a_loop_that_shares_one_dataset_looks_ahead_and_prints_its_choice_once(
     assert caplog.text.count("Baseline") == 1
 
 
+@pytest.mark.usefixtures("short_start")
 def test_a_loop_that_later_leaves_out_an_optimizer_stops_looking_ahead():
     def main(ctx):
         with fork_rng(0):

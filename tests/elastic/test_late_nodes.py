@@ -23,6 +23,7 @@ from geartrain.network.tensor_bytes import to_message
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
+from tests.auto.jobs import take_last_row
 from tests.elastic.late_node import LateNode
 from tests.elastic.memory import MemoryServer
 from tests.elastic.test_node import PATIENCE, in_thread
@@ -378,8 +379,7 @@ def test_a_task_gets_the_state_once(monkeypatch, server, strategy):
 
 @pytest.mark.extended
 def test_auto_sends_the_state_once(monkeypatch):
-    monkeypatch.setattr("geartrain.auto.review.SMALL_GRADIENT_BYTES", 0)
-    monkeypatch.setattr("geartrain.auto.review.JobReview._timing", lambda *_: None)  # the link stays unknown
+    take_last_row(monkeypatch.setattr)
     assert_got_the_state_once(*run_scripts(monkeypatch, Script, "auto"))
 
 
