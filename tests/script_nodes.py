@@ -12,6 +12,7 @@ import cloudpickle
 import torch
 
 import geartrain as gt
+from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.runtime.launch.local_launcher import start_fork_server
 
 TIMEOUT = 120
@@ -32,11 +33,11 @@ class ScriptNode:
     error: str | None = None
 
     def on_batch(self, job, rows):
-        if job.driver.dispatcher.shield.is_extra:
+        loops = ATTACHED_LOOPS.loops_of_this_thread()
+        if any(loop.shield.is_extra for loop in loops):
             self.num_extra_batches += 1
             return
-        step = job.driver.progress.open_step
-        if step is None or step.work.num_samples or not step.work.microbatches:  # or it only repeats another's row
+        if not any(loop.assigned_weight == 0 for loop in loops):  # otherwise it only repeats another node's row
             self.batches.append(rows.tolist())
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():

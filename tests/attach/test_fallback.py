@@ -11,12 +11,11 @@ from unittest import mock
 
 import pytest
 import torch
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
-from tests.job_server import start_server
 from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
@@ -66,7 +65,7 @@ def failing(target, is_due, error=ZeroDivisionError):
     return mock.patch(target, method)
 
 
-def loop(node=None, *, strategy="ddp", target=None, is_coupled=False, unfreezes_at=None, has_scaler=False):
+def loop(node=None, *, strategy="ddp", target=None, unfreezes_at=None, has_scaler=False):
     model = make_model()
     model[0].requires_grad_(unfreezes_at is None)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
@@ -90,8 +89,6 @@ def loop(node=None, *, strategy="ddp", target=None, is_coupled=False, unfreezes_
                 optimizer.zero_grad()
                 outputs = model(INPUTS[rows])
                 loss = mse_loss(outputs, TARGETS[rows])
-                if is_coupled:
-                    loss = cross_entropy(outputs @ model(INPUTS[rows] + 1).T, torch.arange(len(rows)))
                 scaler.scale(loss).backward()
                 scaler.unscale_(optimizer)
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -129,7 +126,7 @@ DDP = "geartrain.comm.gradients.ddp_hooks.DDPHooks"
         *(
             pytest.param(target, marks=pytest.mark.slow)
             for target in [
-                "geartrain.attach.guards.loss_guard.LossGuard.observe",
+                "geartrain.attach.verification.verifier.Verifier.on_loss",
                 f"{DISPATCHER}.begin_backward",
                 f"{DISPATCHER}.prepare_update",
                 f"{DISPATCHER}.check_update",
@@ -173,11 +170,14 @@ def test_unfrozen_parameters(job_server, tmp_path):
     torch.testing.assert_close(weights, loop(unfreezes_at=2))
 
 
-def test_a_coupled_loss_in_a_shared_first_step(tmp_path):
-    with start_server(tmp_path / "server", min_nodes=2) as server:
-        weights, line, other = run_main(lambda node: loop(node, is_coupled=True), server, tmp_path, join_step=None)
-    assert other.rows and "compares the samples" in line
-    torch.testing.assert_close(weights, loop(is_coupled=True))
+def test_an_error_in_an_audit(job_server, tmp_path):
+    def script(node):
+        with failing("geartrain.attach.verification.verifier.load_seeded", lambda: node.index == 0):
+            return loop(node)
+
+    weights, line, other = run_main(script, job_server, tmp_path)
+    assert not other.rows and "ZeroDivisionError: injected" in line
+    torch.testing.assert_close(weights, loop())
 
 
 def test_provisional_weights_and_a_pending_mean(job_server, tmp_path):

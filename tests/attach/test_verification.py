@@ -180,6 +180,14 @@ def test_audits_repeat_under_other_strategies(strategy, tmp_path):
     assert "evicted" not in log
 
 
+def test_a_late_node_is_verified_although_no_replica_is_ever_the_shared_model(tmp_path):
+    def script(attach, node):
+        return train(attach, cross_entropy, node.on_batch, epochs=8)
+
+    _, other, log = run(script, tmp_path, "diloco:period=4,delay=2", min_nodes=1, join_step=6)
+    assert other.rows and "is verified" in log
+
+
 def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
     def script(attach, node):
         calls = node.metrics["compiled"] = []

@@ -19,13 +19,20 @@ torch.manual_seed(0)
 INPUTS = torch.randn(48, 4)
 
 
+def counts():
+    """Return whether this pass reaches the model. Another node also runs some for its tests."""
+    registry = sys.modules.get("geartrain.attach.registry")
+    loops = registry.ATTACHED_LOOPS.loops_of_this_thread() if registry else []
+    return not any(loop.shield.is_extra or loop.assigned_weight == 0 for loop in loops)
+
+
 class Regression(nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4))
 
     def forward(self, labels):
-        if self.training:
+        if self.training and counts():
             with open("rows", "a") as file:
                 print(json.dumps(labels.tolist()), file=file)
         return {"loss": (self.layers(INPUTS[labels]) - INPUTS[labels].sin()).square().mean()}

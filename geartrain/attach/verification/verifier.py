@@ -14,7 +14,7 @@ import itertools
 import math
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
@@ -37,6 +37,7 @@ from geartrain.core.verification.fields import replace_fields
 from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
 from geartrain.core.verification.split import SplitTest, Trial, combine_parts
 
+_WEIGHT = "weight "  # begins the name of one among the tensors of a plan
 _MIN_TRIAL_SAMPLES = 4
 _MAX_LOSS_FORMS = 8  # each new one costs an audit step
 _LIBRARY_BATCHES = 2  # of a trial. A library can take any number, and two show how it combines them
@@ -235,9 +236,35 @@ class Verifier(LoopObserver):
         if data.source is not None:
             loads = [load_seeded(data.source, [each.samples for each in microbatches], seed) for _ in loads]
         plan, audit.tensors = plan_audit(loads[0], loads[1], self._dispatcher.parameters)
+        if self._must_send_weights():
+            audit.tensors |= {
+                f"{_WEIGHT}{index}": each.detach() for index, each in enumerate(self._dispatcher.parameters)
+            }
         described = [asdict(replace(each, samples=list(each.samples))) for each in positions]
         audit.plan = plan | {"seed": seed, "share": asdict(audit.share), "microbatches": described}
         return loads[0]
+
+    def _must_send_weights(self) -> bool:
+        """With local steps, a new member has the shared model, at which this replica may never be."""
+        hooks: Any = self._dispatcher.step_hooks
+        record = self._node.record
+        if hooks.has_one_model or record is None or all(member.is_verified for member in record.members):
+            return False
+        pairs = hooks.shared_parameters() if hasattr(hooks, "shared_parameters") else None
+        return pairs is None or not all(torch.equal(own, shared.to(own)) for own, shared in pairs)
+
+    @contextmanager
+    def _main_weights(self, tensors: dict[str, Tensor]) -> Iterator[None]:
+        """Use those that the main node has sent, if any. The strategy does not notice writes through `.data`."""
+        parameters = self._dispatcher.parameters if f"{_WEIGHT}0" in tensors else []
+        own = [parameter.detach().to("cpu", copy=True) for parameter in parameters]
+        try:
+            for index, parameter in enumerate(parameters):
+                parameter.data.copy_(tensors[f"{_WEIGHT}{index}"])
+            yield
+        finally:
+            for parameter, value in zip(parameters, own, strict=True):
+                parameter.data.copy_(value)
 
     def run_audit(self, work: StepWork, data: LoopData[_Item]) -> Iterator[_Item]:
         """After `begin_audit` on another node, yield its extra steps."""
@@ -245,7 +272,8 @@ class Verifier(LoopObserver):
         if audit is None or audit.plan is None or self._node.is_main:
             return
         plan, audit.plan = audit.plan, None
-        report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
+        with self._main_weights(audit.tensors or {}):
+            report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
         if report.fault is None and self._repeats_split_test(data):
             size = max(_MIN_TRIAL_SAMPLES, len(plan["microbatches"][0]["samples"]))
             report = replace(report, finding=(yield from self._repeat_split_test(data, work.batches, size)))
