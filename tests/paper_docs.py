@@ -1,16 +1,18 @@
 """Generates the table of papers, and a page for each, from the recorded results of their experiments."""
 
 import re
+import textwrap
 from collections.abc import Sequence
 from typing import get_args
 
 from geartrain.papers.catalog import recorded_papers
-from geartrain.papers.readme import read_readme
+from geartrain.papers.readme import Readme, read_readme
 from geartrain.papers.result import Reproduction
 from geartrain.papers.shared.estimates import PaperEstimate, amount
 from geartrain.papers.shared.findings import ResultTable, Topic
 from geartrain.papers.shared.intervals import CONFIDENCE
 from geartrain.papers.shared.measurement import MeasuredSteps
+from geartrain.strategies import parse
 from tests import leaderboard_docs, strategy_docs
 from tests.docs.markdown import generated_block, markdown_table
 from tests.paper_findings import fill_in_figures
@@ -77,6 +79,9 @@ python -m tests.paper_measurements dear
 ```"""
 
 ROW_HEADERS = ["ours", "the paper's", "simple baseline"]
+
+LAYOUT_OPTIONS = re.compile(r"\b(pp|replicas|group_size|dense_workers)=")
+"""Options that suit only some numbers of workers."""
 
 
 def generate_pages() -> dict[str, str]:
@@ -225,6 +230,34 @@ def evidence_section(result: Reproduction) -> list[str]:
     return [*parts, figure, markdown_table([title, *ROW_HEADERS[:2]], rows)]
 
 
+def pool_commands(markdown: str, strategies: Sequence[str]) -> list[str]:
+    """Return the commands in `markdown` that train one of `strategies`, rewritten for a pool."""
+    commands = []
+    for line in re.findall(r"^geartrain train (.+)$", markdown.replace("\\\n", ""), re.MULTILINE):
+        flags = dict(re.findall(r"(--[\w-]+) +(\S+)", line))
+        strategy = flags.get("--strategy", "")
+        if strategy.partition(":")[0] not in strategies:
+            continue
+        # On a pool, each network card of a simulated server would take a machine.
+        flags["--strategy"] = strategy = re.sub(r":nics=\d+$", "", strategy)
+        nodes = f" --nodes {flags['--workers']}" if LAYOUT_OPTIONS.search(strategy) else ""
+        if servers := parse(strategy).roles(2).services:
+            nodes = f" --nodes {2 + len(servers)}"  # so that two workers remain
+        flags["--out"] += "-pool"
+        # A no-break space keeps a flag on the line of its value.
+        kept = [f"{flag}\xa0{flags[flag]}" for flag in flags if flag not in ("--workers", "--engine", "--cluster")]
+        lines = textwrap.wrap(f"geartrain train --pool{nodes} {' '.join(kept)}", 74, break_on_hyphens=False)
+        commands.append(" \\\n    ".join(lines).replace("\xa0", " "))
+    return commands
+
+
+def pool_section(markdown: str, readme: Readme) -> str:
+    commands = "\n".join(pool_commands(markdown, readme.paper.strategies))
+    if not commands:
+        return ""
+    return f"To train on the machines of [your pool](../../train/fixed-jobs.md):\n\n```bash\n{commands}\n```"
+
+
 def paper_page(result: Reproduction) -> str:
     paper = result.paper
     readme = read_readme(result.name)
@@ -249,11 +282,13 @@ def paper_page(result: Reproduction) -> str:
         readme.idea,
         "## Try it",
         readme.example,
+        pool_section(readme.example, readme),
         "## When to use it",
         readme.when_to_use,
     ]
     if readme.practice:
-        parts += ["## In practice", readme.practice.replace("](../../../docs/", "](../../")]
+        practice = readme.practice.replace("](../../../docs/", "](../../")
+        parts += ["## In practice", practice, pool_section(practice, readme)]
     parts += ["## The evidence", *evidence_section(result)]
     real_runs = scale_model_section(result.measured_steps) if result.measured_steps else []
     if real_runs or paper.real_speed:

@@ -83,6 +83,8 @@ EXTENDED_PAGES = [
 
 
 def is_exception(page, example):
+    if page.startswith("reference/papers/") and example.name.startswith("geartrain train --pool"):
+        return True  # It needs several nodes; tests/pool/fixed/test_strategies.py trains each strategy on them.
     return any(page == listed and example.name.startswith(start) for listed, start, _ in EXCEPTIONS)
 
 

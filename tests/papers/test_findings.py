@@ -10,6 +10,7 @@ from geartrain.papers.readme import paper_names, read_readme
 from geartrain.papers.shared.estimates import ratio
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests import paper_docs, strategy_docs
+from tests.docs.pages import find_examples
 from tests.paper_findings import PLACEHOLDER, fill_in_figures
 
 TYPED_FIGURE = re.compile(r"\d\.\d|\d ?(x\b|%|times)")
@@ -65,3 +66,13 @@ def test_kaldis_exact_row_pays_for_its_all_reduce():
     alone, exact = (float(fill_in_figures(f"{{cell: {row} | step [ms]}}", result)) for row in ("1 job", "exact"))
     ring_milliseconds = 2 * 3 / 4 * 14e6 * 32 / 1e9 * 1e3  # four jobs, 14 million weights, 1 Gbit/s
     assert ring_milliseconds < exact < alone + 1.1 * ring_milliseconds
+
+
+@pytest.mark.parametrize("name", paper_names())
+def test_a_paper_with_a_strategy_shows_its_command_for_a_pool(name):
+    result = recorded_result(name)
+    examples = find_examples(paper_docs.paper_page(result))
+    commands = [example.words for example in examples if example.source.startswith("geartrain train --pool")]
+    shown = {words[words.index("--strategy") + 1].partition(":")[0] for words in commands}
+    assert shown <= set(result.paper.strategies) and bool(shown) == bool(result.paper.strategies)
+    assert not {"--workers", "--engine", "--cluster"} & {word for words in commands for word in words}
