@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from torch import Tensor
 
 from geartrain.attach.data.position import reseed
-from geartrain.attach.data.rows import RowData
 from geartrain.attach.data.work_split import BatchShare, WorkPlan
 from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
+from geartrain.attach.row_data import RowData
 from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps

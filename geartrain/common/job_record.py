@@ -108,7 +108,7 @@ class ReplicaSummary(Message):
     epsilon: float
 
 
-class Piece(Message):
+class SharePiece(Message):
     """The positions `start:stop` in the global batch of the step with the index `step`."""
 
     step: NonNegativeInt
@@ -159,7 +159,7 @@ class Report(Message):
     losses: tuple[tuple[PositiveInt, float, PositiveFloat], ...] = ()
     job_samples: NonNegativeInt = 0
     made_up_samples: NonNegativeInt = 0
-    share: Piece | None = None
+    share: SharePiece | None = None
     can_repeat: bool = False
     owes_samples: bool = False
     speed: PositiveFloat | None = None
@@ -359,7 +359,7 @@ class JobRecord(Message):
     evicted: dict[str, str] = {}
     reports: dict[str, Report] = {}
     is_repeated: bool = False
-    lost: tuple[Piece, ...] = ()
+    lost: tuple[SharePiece, ...] = ()
     local_positions: dict[str, NonNegativeInt] = {}
     waiting_for: str | None = None
     checkpoint_step: NonNegativeInt | None = None

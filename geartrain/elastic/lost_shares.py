@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from geartrain.common.job_record import JobRecord, Piece, Report
+from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.elastic.record_shares import assign_shares
 
 
@@ -43,12 +43,12 @@ def review_delivery(record: JobRecord, reports: Mapping[str, Report]) -> JobReco
     return record.replace(lost=lost) if _can_take_batch(record) else record
 
 
-def _gaps(pieces: list[Piece], step: int, batch: int) -> tuple[Piece, ...]:
+def _gaps(pieces: list[SharePiece], step: int, batch: int) -> tuple[SharePiece, ...]:
     gaps = []
     position = 0
     for start, stop in [*sorted((piece.start, piece.stop) for piece in pieces if piece.positions), (batch, batch)]:
         if start > position:
-            gaps.append(Piece(step=step, start=position, stop=min(start, batch)))
+            gaps.append(SharePiece(step=step, start=position, stop=min(start, batch)))
         position = max(position, stop)
     return tuple(gaps)
 

@@ -13,7 +13,7 @@ from geartrain.attach.elastic.main_options import MainOptions
 from geartrain.attach.elastic.metrics import JobMetrics
 from geartrain.attach.elastic.owed_shares import OwedShares
 from geartrain.attach.progress import OpenStep, Progress, StepWork
-from geartrain.common.job_record import JobRecord, Piece, Report
+from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.core.elastic import ElasticNode, Loop, Work
 from geartrain.core.model.local_shards import local_tensor
 
@@ -96,7 +96,7 @@ class ScriptLoop(Loop):
         is_shared = self._dispatcher.step_hooks.has_one_model and self._progress.plan.local_samples is None
         if is_shared and step is not None and report.job_samples > 0:  # only the first round of a step has its work
             report = report.replace(
-                share=Piece(step=step.number, start=step.share.start, stop=step.share.stop),
+                share=SharePiece(step=step.number, start=step.share.start, stop=step.share.stop),
                 can_repeat=self._dispatcher.can_void_step,
                 owes_samples=self.owed.has_any,
             )
