@@ -1,4 +1,4 @@
-"""The chaos test of the default mode: `geartrain run` trains a user's loop with `auto`, and two machines `join`.
+"""The chaos test of look-ahead: `geartrain run` trains a user's loop with it, and two machines `join`.
 
     python -m benchmarks.faults.pool_chaos LOGS [FAULTS [SEED]]
 

@@ -21,6 +21,8 @@ MAX_EPOCHS = 100
 BATCH_SECONDS = 1.2
 CHECKPOINT_EVERY = 10
 BLOCK_SIZE = 64
+STRATEGY = "ddp:codec=int4,adaptive_bits=true,delay=1"
+"""The last exchange of `auto`, which would take it only on a thinner link, and after 60 steps."""
 
 
 class SampleCounter(nn.Module):
@@ -40,7 +42,7 @@ def main() -> None:
     model = SampleCounter()
     # This adds 1 wherever the gradient is not zero, however the step's samples are weighted.
     optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0))
-    job = gt.attach(model, optimizer, checkpoint_every=CHECKPOINT_EVERY)
+    job = gt.attach(model, optimizer, strategy=STRATEGY, checkpoint_every=CHECKPOINT_EVERY)
     loader = job.shard(DataLoader(range(SAMPLES), BATCH, shuffle=True))
     for epoch in job.epochs(MAX_EPOCHS):
         for rows in loader:
