@@ -300,7 +300,8 @@ class ElasticSteps:
             self._main_script.meet(is_stopping=True)
         self._begin()
         progress.stop()
-        self._node.finish(self._finish_strategy, averages_buffers=self._load_final_model is None)
+        has_own_data = progress.plan.batch is None or progress.plan.local_samples is not None
+        self._node.finish(self._finish_strategy, averages_buffers=has_own_data and self._load_final_model is None)
         self._loop.owed.report_rest()
         progress.move_to(self._node.step)
         if self._node.final_step is None:

@@ -70,7 +70,7 @@ class FixedSteps:
     def next_share(self) -> BatchShare | None:
         if self._progress.num_ended_steps == 1 and self._has_batch_for_each_worker:
             self._takes_whole = all(self._workers.all_gather(self._progress.asks_for_step_ends))
-        if self._splits_by_speed and self._progress.num_ended_steps == _MEASURED_STEPS:
+        if self._progress.num_ended_steps == _MEASURED_STEPS and self._splits_by_speed:
             self._divide_unevenly()
         share = self._uneven_share or self._progress.whole_batch()
         return replace(share, is_whole=True) if self._takes_whole else share

@@ -8,6 +8,7 @@ import sys
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, cast
 
@@ -24,6 +25,7 @@ from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 if TYPE_CHECKING:
     from geartrain.attach.elastic_steps import ElasticSteps
     from geartrain.attach.sharded_loader import ShardedLoader
+    from geartrain.attach.tracked_metrics import TrackedMetrics
     from geartrain.common.job_record import JobSpec
 
 PROGRESS_KEY = "job"
@@ -275,6 +277,30 @@ class AttachedJob:
         """Report this worker's mean loss, once per step, for `geartrain status` and strategies that adapt to it."""
         self._check_attached()
         self.driver.observe(loss)
+
+    def track(self, **values: float | Tensor) -> None:
+        """Note means over the current batch for `metrics`, as in `job.track(loss=loss)`. This never waits.
+
+        Call it before `backward()`. In an elastic job, later values arrive with the next step.
+        """
+        self._check_attached()
+        weight = 0.0 if self.driver.dispatcher.shield.is_extra else self._progress.batch_weight
+        self._tracked.add(values, weight, self.elastic)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the mean of each value of `track` over the whole batches since the last call. Call on all workers.
+
+        Machines of an elastic job do not wait for each other here, because the values travel with the gradients. So
+        they are as late as those: by a step with look-ahead, except after an epoch, and by a period with local steps.
+        """
+        self._check_attached()
+        return self._tracked.take(self.elastic)
+
+    @cached_property
+    def _tracked(self) -> TrackedMetrics:
+        from geartrain.attach.tracked_metrics import TrackedMetrics
+
+        return TrackedMetrics(self.driver.workers)
 
     def mean(self, value: float | Tensor, *, weight: float | None = None) -> float:
         """Return the mean of a metric over all workers of the job. All must call it, between two steps.

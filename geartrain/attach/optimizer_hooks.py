@@ -157,9 +157,9 @@ class OptimizerHooks:
 
 def _caller_frame() -> FrameType | None:
     """Return the frame of the caller's caller. For an optimizer hook, that is the running `step()`."""
-    current = inspect.currentframe()
-    assert current is not None and current.f_back is not None, "CPython has frames"
-    return current.f_back.f_back
+    frame = inspect.currentframe()
+    frame = frame and frame.f_back  # a frame that still referred to itself would keep the loop's until a collection
+    return frame and frame.f_back
 
 
 def _is_on_stack(frame: FrameType | None) -> bool:

@@ -82,6 +82,7 @@ class Progress:
     Attributes:
         extra_state: The objects that follow the job's steps, besides the schedulers.
         asks_for_step_ends: Whether the loop has read `AttachedJob.ends_step`.
+        batch_weight: The `Microbatch.weight` of the batch or the rows that the loop has.
         length: The number of all steps, if it is known.
         num_ended_steps: Those of this process.
         has_ended: Whether the job has no more steps for this node.
@@ -98,6 +99,7 @@ class Progress:
         self.schedules = LoopSchedules(dispatcher.optimizers)
         self.extra_state: list[Any] = []
         self.asks_for_step_ends = False
+        self.batch_weight = 1.0
         self.length: int | None = None
         self.open_step: OpenStep | None = None
         self.num_ended_steps = 0

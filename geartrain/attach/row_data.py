@@ -47,6 +47,7 @@ class RowData:
         is_trial: bool = False,
     ) -> int:
         self.rows = list(microbatches[0].samples)
+        self._progress.batch_weight = microbatches[0].weight
         if self._progress.plan.loss_reduction == "sum":
             self._progress.dispatcher.backward.scale_gradients(len(batches[0]) / len(self.rows))
         return self._progress.step

@@ -41,7 +41,8 @@ class LoadedStep:
         factors: For each, the factor of its gradients. A library averages the losses of this worker's micro-batches,
             and a user's loop divides them as it does alone.
         microbatches: For each, its samples and its fraction of the job's loss.
-        num_job_samples: The size of the whole step, on all workers.
+        is_whole: Whether those are whole batches of the loader.
+        num_job_samples, num_job_batches: The size of the whole step, on all workers.
         accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
     """
 
@@ -51,7 +52,9 @@ class LoadedStep:
     batches: list[Any]
     factors: list[float]
     microbatches: list[Microbatch]
+    is_whole: bool
     num_job_samples: int
+    num_job_batches: int
     accumulated_fraction: float
 
 
@@ -155,12 +158,14 @@ class ShardedLoader:
         for step in self.steps():
             for index, batch in enumerate(step.batches):
                 self._ends_step = index == len(step.batches) - 1
+                self._progress.batch_weight = step.microbatches[index].weight
                 backward.scale_gradients(step.factors[index])
                 if self._progress.asks_for_step_ends:
                     backward.announce(is_last=self._ends_step)
                 yield batch, step.ends_epoch and self._ends_step
             if self._driver.dispatcher.shield.is_void and self._progress.counts_microbatches:
                 # The loop's count must stay in line with the job's steps.
+                self._progress.batch_weight = 0.0
                 backward.scale_gradients(0.0)
                 yield from [(step.batches[-1], False)] * (self._source.batches_per_step - len(step.batches))
                 self._num_void_batches += self._source.batches_per_step
@@ -344,7 +349,9 @@ class ShardedLoader:
             batches=batches,
             factors=factors,
             microbatches=microbatches,
+            is_whole=work.is_whole,
             num_job_samples=work.num_job_samples,
+            num_job_batches=len(samples.batches),
             accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,
         )
         return work, step
@@ -414,37 +421,17 @@ class ShardedLoader:
 
     def _read_local_step(self, share: BatchShare) -> _ReadStep:
         if self._local_reader is None:
-            items = self._endless_local_samples()
-            self._local_reader = _Reader(self._source, items, self._take_local_step, self._driver.planned_share)
+            from geartrain.attach.data.local_batches import endless_samples, take_local_step
+
+            items = endless_samples(self._source, self._position.local_samples_read)
+            take_step = partial(take_local_step, self._source, self._divide)
+            self._local_reader = _Reader(self._source, items, take_step, self._driver.planned_share)
         samples, microbatches, batches = self._local_reader.read(share)
         num_read = sum(len(batch) for batch in samples.batches)
         self._position.move_in_local_data(self._position.local_samples_read + num_read)
         if self._position.index + 1 >= self._num_local_steps(share.total_local_samples):
             samples = replace(samples, next_order=self._position.order)
         return samples, microbatches, batches
-
-    def _endless_local_samples(self) -> Iterator[Any]:
-        source = self._source
-        first_pass, offset = divmod(self._position.local_samples_read, len(source.dataset))
-        for number in itertools.count(first_pass):
-            steps = source.read_epoch(number, source.seeded_order(number))
-            samples = (sample for step in steps for batch in step.batches for sample in batch)
-            yield from itertools.islice(samples, offset, None)
-            offset = 0
-
-    def _take_local_step(self, samples: Iterator[Any], share: BatchShare) -> _TakenStep:
-        size = max(share.stop - share.start, 1)
-        count = 1
-        if share.is_whole and self._progress.plan.is_under_library:
-            count = math.ceil(size / self._source.batch_size)
-        elif self._divide is split_each_batch:
-            count = self._source.batches_per_step
-        batches: list[Sequence[Any]] = [list(itertools.islice(samples, math.ceil(size / count))) for _ in range(count)]
-        # The exact fraction, since a share is rounded to whole samples.
-        fraction = len(self._source.dataset) / share.total_local_samples
-        microbatches = self._split(batches, replace(share, start=0, stop=share.batch))
-        weighted = [replace(microbatch, weight=microbatch.weight * fraction) for microbatch in microbatches]
-        return StepSamples(batches=batches), weighted
 
 
 @dataclass(frozen=True)

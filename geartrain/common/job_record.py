@@ -135,6 +135,7 @@ class Report(Message):
         owes_samples: On the main node, whether this round lacks some that were lost in earlier steps.
         speed: See `Member`. None keeps the previous value.
         sums: Further values of its loop, which are added up over its workers.
+        notes: Values of its loop that cannot be added up. Those of its workers follow each other.
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
         is_delayed: Whether it begins its next step without waiting for the commit.
         counts_microbatches: See `JobSpec`. A loop shows only in its first step that it does not. None keeps the value.
@@ -164,6 +165,7 @@ class Report(Message):
     owes_samples: bool = False
     speed: PositiveFloat | None = None
     sums: dict[str, float] = {}
+    notes: tuple[JsonValue, ...] = ()
     local_position: NonNegativeInt | None = None
     is_delayed: bool = False
     counts_microbatches: bool | None = None

@@ -102,6 +102,7 @@ class Work:
         loss, loss_count: A mean loss, and the samples or tokens over which it is the mean.
         seconds, node_samples: The time in which its node has computed that many samples, which may be 0.
         sums: Further values, which the commit adds up over all workers.
+        note: Any small JSON value, which the commit passes on to all members.
         local_position: How many samples its node has read of its own data.
         is_skipped: Whether the loop has left out the step's batch.
     """
@@ -114,6 +115,7 @@ class Work:
     seconds: SupportsFloat | None = None
     node_samples: int = 0
     sums: Mapping[str, SupportsFloat] = field(default_factory=dict)
+    note: Any = None
     local_position: int | None = None
     is_skipped: bool = False
 

@@ -63,6 +63,7 @@ class WorkLog:
             loss_denominator=sum(count for _, _, count in losses),
             losses=tuple(loss for loss in losses if self._is_listed(loss[0])),
             sums=dict(sums),
+            notes=tuple(work.note for work in works if work.note is not None),
             has_skipped=any(work.is_skipped for work in works),
             local_position=self.local_position,
         )

@@ -54,6 +54,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
             sums[name] += value
     return reports[0].replace(
         sums=dict(sums),
+        notes=tuple(note for report in reports for note in report.notes),
         is_delayed=any(report.is_delayed for report in reports),
         has_skipped=any(report.has_skipped for report in reports),
         has_omitted_update=any(report.has_omitted_update for report in reports),

@@ -283,9 +283,10 @@ class GeartrainStrategy(DDPStrategy):
             job.elastic.set_evaluation(
                 LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
             )
-        self._set_while_training(
-            self, "_logs", JobLogs(job.elastic.metrics, epoch_loop._results, self.lightning_module)
+        logs = JobLogs(
+            job.elastic.metrics, epoch_loop._results, self.lightning_module, is_first_worker=job.ctx.rank == 0
         )
+        self._set_while_training(self, "_logs", logs)
         if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
             configs = [config for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
             self._set_while_training(self, "lr_scheduler_configs", configs)
@@ -370,6 +371,8 @@ class GeartrainStrategy(DDPStrategy):
         """Run backward. In an elastic job, then run forward and backward for the step's other micro-batches."""
         job = self._loop.job
         step = self._loaded_step
+        if self._logs is not None:  # with manual optimization, the round follows within `training_step`
+            self._logs.states.send()
         if job is None or step is None or not self.lightning_module.automatic_optimization:
             return super().backward(closure_loss, optimizer, *args, **options)
         with self._loop.around_passes():

@@ -9,9 +9,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torchmetrics import MeanMetric
+from torchmetrics import MeanMetric, Metric
 
 from geartrain.attach.elastic.metrics import JobMetrics
+from geartrain.integrations.metric_states import JobMetricStates
 
 _WEIGHT_SUFFIX = " weight"
 
@@ -21,15 +22,22 @@ class JobLogs:
 
     Args:
         results: The collection in which Lightning keeps the values of the training loop.
-        module: Its `MeanMetric` objects are combined too, since many scripts log their loss in one.
+        module: Its TorchMetrics objects are combined too. A `MeanMetric` gets one value for each step, since many
+            scripts log their loss in one.
+        is_first_worker: Whether this worker is the first of its node.
     """
 
-    def __init__(self, job_metrics: JobMetrics, results: Any, module: nn.Module) -> None:
+    def __init__(self, job_metrics: JobMetrics, results: Any, module: nn.Module, *, is_first_worker: bool) -> None:
         self._job_metrics = job_metrics
         self._results = results
         self._own_values = defaultdict[str, list[tuple[Tensor, float]]](list)
         self._metrics = {f"metric {name}": each for name, each in module.named_modules() if type(each) is MeanMetric}
         self._sample_weighted_metrics: set[str] = set()
+        others = {}
+        if job_metrics.has_short_rounds():
+            others = {name: each for name, each in module.named_modules() if isinstance(each, Metric)}
+        others = {name: each for name, each in others.items() if type(each) is not MeanMetric and each.metric_state}
+        self.states = JobMetricStates(job_metrics, others, keeps_totals=is_first_worker)
 
     @contextmanager
     def collecting(self, weight: float) -> Iterator[None]:
@@ -45,7 +53,7 @@ class JobLogs:
 
         self._results.update_metrics = collect
         try:
-            with ExitStack() as stack:
+            with self.states.collecting(is_counted=weight > 0), ExitStack() as stack:
                 for key in self._metrics:
                     stack.enter_context(self._collecting_metric(key, weight))
                 yield
@@ -98,10 +106,15 @@ class JobLogs:
             else:
                 self._results.update_metrics(key, value, num_samples)
         self._own_values.clear()
+        for metric in self.states.receive():
+            self._show_step_value(metric)
 
     def _update_metric(self, key: str, value: Tensor, num_samples: int) -> None:
         metric = self._metrics[key]
         metric(value, num_samples if key in self._sample_weighted_metrics else None)
+        self._show_step_value(metric)
+
+    def _show_step_value(self, metric: Metric) -> None:
         for result in self._results.values():
             if result.value is metric:  # it has copied the micro-batch's value
                 result._forward_cache = metric._forward_cache

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections.abc import Iterator, Sequence, Sized
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -31,6 +32,7 @@ from geartrain.integrations.loop_adapter import (
     TrainingLoopAdapter,
     is_helper_node,
 )
+from geartrain.integrations.trainer_logs import TrainerLogs
 
 _SCHEDULE_ARGUMENTS = ("num_train_epochs", "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps")
 """The `TrainingArguments` that other nodes take from the main node, besides the batch size and `max_steps`."""
@@ -116,6 +118,8 @@ class GeartrainTrainer(Trainer):
         self._loaded_step: LoadedStep | None = None
         self._job_losses: Sequence[float] | None = None  # while it trains in an elastic job
         self._num_logged_losses = 0
+        self._logs: TrainerLogs | None = None  # while other nodes may help
+        self._note_microbatch: Callable[[], None] = lambda: None
         self._earlier_loss: Any = 0  # of this step's micro-batches
         self._loss_factor = 1.0
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
@@ -193,7 +197,7 @@ class GeartrainTrainer(Trainer):
         step = self._loaded_step
         if job is None or step is None or self._job_steps is None:
             return super().training_step(model, inputs, num_items_in_batch)
-        first_flos = float(self.floating_point_ops(step.batches[0]))  # which the Trainer adds
+        self.current_flos -= float(self.floating_point_ops(inputs))  # the Trainer adds those of this batch
         while True:
             for lost in self._job_steps.lost_shares():
                 self._run_microbatches(model, job, lost, self._count_items(lost, self.args.device))
@@ -203,8 +207,8 @@ class GeartrainTrainer(Trainer):
                 break
             step = self._loaded_step = repeated
             num_items_in_batch = self._count_items(step, self.args.device)
-        flos = sum(float(self.floating_point_ops(batch)) for batch in step.batches)
-        self.current_flos += self._scale_to_job(flos, step) - first_flos
+        if self._logs is not None:
+            self._logs.log_step(step.num_job_batches)
         if job.elastic is None:  # the Trainer's own mean is the right one from now on
             self._job_losses = None
         return loss
@@ -226,7 +230,8 @@ class GeartrainTrainer(Trainer):
             self.accelerator.sync_gradients = index == len(step.batches) - 1
             job.driver.dispatcher.backward.scale_gradients(factors[index])
             self._loss_factor = factors[index]
-            loss: Tensor = super().training_step(model, batch, num_items[index])
+            with self._collecting_logs(job, step, index):
+                loss: Tensor = super().training_step(model, batch, num_items[index])
             self._earlier_loss = self._earlier_loss + factors[index] * loss
         return self._earlier_loss
 
@@ -244,10 +249,20 @@ class GeartrainTrainer(Trainer):
         own_fraction = max(1, sum(microbatch.num_counted for microbatch in step.microbatches)) / step.num_job_samples
         return [num_means * microbatch.weight / own_fraction for microbatch in step.microbatches]
 
-    def _scale_to_job(self, amount: float, step: LoadedStep) -> float:
-        """Extrapolate from this node's samples to those of the whole step."""
-        own_samples = sum(len(microbatch.samples) for microbatch in step.microbatches)
-        return float(amount * step.num_job_samples / (own_samples * self.args.world_size))
+    @contextmanager
+    def _collecting_logs(self, job: AttachedJob, step: LoadedStep, index: int) -> Iterator[None]:
+        batch = step.batches[index]
+        if self._logs is not None and job.elastic is not None and not job.driver.dispatcher.shield.is_extra:
+            microbatch = step.microbatches[index]
+            self._note_microbatch = partial(self._logs.add_microbatch, batch, microbatch, is_whole=step.is_whole)
+            with self._logs.collecting():
+                yield
+            return
+        self._note_microbatch = lambda: None  # the main node trains alone, or another one runs a test
+        yield
+        self.current_flos += float(self.floating_point_ops(batch))
+        if hasattr(Trainer, "_track_num_input_tokens"):
+            super()._track_num_input_tokens(batch)
 
     def _attach_strategy(self) -> AttachedJob:
         job = self._loop.attach_strategy(
@@ -312,6 +327,7 @@ class GeartrainTrainer(Trainer):
             return
         self._share_losses(job)
         self._set_while_training(self, _job_losses=job.elastic.metrics.losses, _num_logged_losses=0)
+        self._set_while_training(self, _logs=TrainerLogs(self, job.elastic.metrics))
         for name in _SCHEDULE_ARGUMENTS:
             job.elastic.share_setting(name, getattr(self.args, name))
         if self.args.eval_strategy == "steps":
@@ -357,6 +373,7 @@ class GeartrainTrainer(Trainer):
         original = self.accelerator.backward
 
         def backward(loss: Tensor, **options: Any) -> None:
+            self._note_microbatch()
             if self.accelerator.sync_gradients:
                 job.observe(self._earlier_loss + self._loss_factor * loss.detach())
             original(loss, **options)
@@ -405,15 +422,8 @@ class GeartrainTrainer(Trainer):
         return wrapped
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
-        step = self._loaded_step
-        if step is None:
+        if self._loaded_step is None:  # otherwise `training_step` has counted all micro-batches
             super()._track_num_input_tokens(inputs)
-            return
-        earlier = self.state.num_input_tokens_seen
-        for batch in step.batches:
-            super()._track_num_input_tokens(batch)
-        own = self.state.num_input_tokens_seen - earlier
-        self.state.num_input_tokens_seen = earlier + round(self._scale_to_job(own, step))
 
     def _maybe_log_save_evaluate(self, *args: Any, **options: Any) -> None:
         job = self._loop.job

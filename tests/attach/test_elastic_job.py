@@ -61,6 +61,24 @@ def test_nodes_take_whole_batches_in_a_loop_that_asks_for_the_end_of_its_step(jo
     assert len(main.batches) < 6 * 15
 
 
+@pytest.mark.parametrize("name", ["gan", pytest.param("summed", marks=pytest.mark.slow)])
+def test_a_main_node_with_two_workers_repeats_the_step_of_a_lost_node(name, job_server, tmp_path):
+    def script(node):
+        def on_batch(job, rows):
+            if node.index == 2 and job.step >= 10:
+                job.close()
+                raise ValueError("planned")
+            node.on_batch(job, rows)
+
+        node.seconds_per_sample = 0.03  # so that the other node joins in time
+        return SCRIPTS[name](attach_ddp, on_batch)
+
+    script = with_two_workers(script, first_index=0)
+    *workers, other = run_nodes(script, job_server, tmp_path, count=3, join_step=None, may_fail=True)
+    assert other.rows and other.error.endswith("planned\n")
+    assert_all_equal(workers, SCRIPTS[name](Unattached))
+
+
 def test_shares_change_without_restarting_the_loaders_processes(job_server, tmp_path):
     def script(node):
         node.seconds_per_sample = [0.004, 0.02][node.index]

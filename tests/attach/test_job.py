@@ -144,6 +144,25 @@ def take_step(model, optimizer, rows):
     optimizer.step()
 
 
+@pytest.mark.parametrize("workers", [1, 3])
+def test_tracked_values_are_those_of_the_whole_batches(workers):
+    def main(ctx):
+        model, optimizer, job = start()
+        means = []
+        for (rows,) in job.shard(DataLoader(DATASET, 20)):
+            job.track(row=rows.float().mean(), one=1)
+            take_step(model, optimizer, rows)
+            if job.step != 2:
+                means.append(job.metrics())
+        with pytest.raises(GeartrainError, match="single numbers, but rows"):
+            job.track(rows=torch.ones(2))
+        job.finish()
+        return means
+
+    for means in run(main, workers):
+        assert means == [pytest.approx({"row": row, "one": 1}) for row in (9.5, 39.5, 60)]
+
+
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("stop", [4, 6])
 def test_a_checkpoint_has_the_position_in_the_data(workers, stop):

@@ -164,7 +164,7 @@ def test_the_readme_shows_what_other_pages_run():
     (diff,) = (body for language, _, body in BLOCK.findall(PAGES["README.md"]) if language == "diff")
     new_lines = [line[1:] for line in diff.splitlines() if line.startswith(("+", " "))]
     assert [line for line in loop_lines if line in new_lines] == new_lines
-    assert sum(line.startswith("+") for line in diff.splitlines()) == 5
+    assert sum(line.startswith("+") for line in diff.splitlines()) == 5 + loop.count("# optional")
 
 
 def test_the_search_page_shows_the_example_files(reader_folder):

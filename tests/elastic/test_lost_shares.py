@@ -1,5 +1,6 @@
 """Whatever happens to another node, a user's loop trains each sample once per epoch. The nodes are threads."""
 
+import copy
 import gc
 import math
 import random
@@ -85,6 +86,7 @@ def train(kind, attach, on_batch=lambda job: 1):
         for epoch, rows, ends_step in batches_of(job, kind):
             if (factor := on_batch(job)) is None:
                 continue
+            job.track(row=rows.double().mean())
             scaler.scale(factor * model(epoch, rows) / count).backward()
             if ends_step:
                 scaler.step(optimizer)
@@ -95,8 +97,16 @@ def train(kind, attach, on_batch=lambda job: 1):
     except Killed:
         job.close()
         return None
+    metrics = job.metrics()
     job.finish()
-    return {**model.state_dict(), **average.state_dict(), "lr": scheduler.get_last_lr()}
+    return {**metrics, **model.state_dict(), **average.state_dict(), "lr": scheduler.get_last_lr()}
+
+
+def go_on_with_equal_shares(ctx):
+    """The job has waited for all nodes, but must not wait for lost ones."""
+    ctx.clock.now = lambda: 0.0  # so that no node has a speed
+    if ctx.elastic.is_main:
+        ctx.elastic._session.protocol._admission.min_nodes = 1
 
 
 def run_job(kind, strategy, faults):
@@ -106,9 +116,9 @@ def run_job(kind, strategy, faults):
 
         def run(ctx, fault):
             def on_batch(job):
-                ctx.clock.now = lambda: 0.0  # without speeds, the shares stay equal
-                if ctx.elastic.is_main:
-                    ctx.elastic._session.protocol._admission.min_nodes = 1
+                if job.driver.dispatcher.shield.is_extra:
+                    return 1
+                go_on_with_equal_shares(ctx)
                 if fault is None or job.step != fault.step:
                     return 1
                 if fault.kind == "kill":
@@ -131,9 +141,10 @@ def check(kind, strategy, faults):
     expected = train(kind, Unattached)
     torch.testing.assert_close(result["counts"], torch.ones_like(result["counts"]))
     assert (record.samples, record.dropped_samples) == (EPOCHS * SIZE, 0)
+    expected["row"] = (SIZE - 1) / 2 if KINDS[kind] == 1 else (11.5 + 35.5 + 59.5 + 77.5) / 4  # the mean of the steps
     if strategy == LOOK_AHEAD:
-        result, expected = ({name: each[name] for name in ("lr", "n_averaged")} for each in (result, expected))
-    torch.testing.assert_close(result, expected)
+        result, expected = ({name: each[name] for name in ("lr", "n_averaged", "row")} for each in (result, expected))
+    torch.testing.assert_close(result, expected, rtol=1e-6, atol=1e-7)
     return [event.kind for event in record.events if event.kind != "joined"]
 
 
@@ -163,9 +174,78 @@ def test_each_sample_is_trained_once_per_epoch_after_random_faults(seed):
     check(kind, draw.choice(["ddp", LOOK_AHEAD]), faults)
 
 
+def test_a_checkpoint_keeps_the_shares_that_are_still_owed():
+    def run(ctx, server, saved=None):
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), BATCH)
+        job = gt.attach(model, optimizer, strategy=LOOK_AHEAD, ctx=ctx, checkpoint_every=0)
+        loader = job.shard(DataLoader(range(SIZE), BATCH))
+        for part, state in zip((model, job), saved or (), strict=False):
+            part.load_state_dict(state)
+        for rows in loader:
+            go_on_with_equal_shares(ctx)
+            if job.step == 4 and ctx.elastic is server.nodes[-1] and not job.is_main:
+                server.transports[ctx.elastic.id].is_connected = False
+                return job.close()
+            optimizer.zero_grad()
+            model(0, rows).backward()
+            optimizer.step()
+            if job.step == 5 and saved is None:
+                state = copy.deepcopy(job.state_dict())
+                job.close()
+                return model.state_dict(), state
+        job.finish()
+        return model.counts[0].tolist()
+
+    with MemoryServer() as server:
+        contexts = [server.create_context(min_nodes=3) for _ in range(3)]
+        saved, *_ = [future.result(PATIENCE) for future in [in_thread(lambda c=c: run(c, server)) for c in contexts]]
+    assert saved[1]["job"]["lost_shares"]
+    with MemoryServer() as server:
+        assert run(server.create_context(), server, saved) == pytest.approx([1] * SIZE)
+
+
 def test_with_local_steps_the_dropped_samples_are_counted():
     result, record = run_job("plain", "local_sgd:period=4", [Fault("kill", 6)])
     assert record.dropped_samples == (result["counts"] == 0).sum() > 0
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_a_loop_with_single_samples_gets_help_or_is_told_how(asks, caplog):
+    def run(ctx):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gt.attach(model, optimizer, strategy="ddp", ctx=ctx, num_microbatches=4, checkpoint_every=0) as job:
+            for index, inputs in enumerate(job.shard(DataLoader(torch.ones(16, 1)))):
+                model(inputs).mean().backward()
+                if job.ends_step if asks else index % 4 == 3:
+                    optimizer.step()
+        return index + 1
+
+    with MemoryServer() as server:
+        contexts = [server.create_context(min_nodes=2) for _ in range(2)]
+        num_batches, _ = [future.result(PATIENCE) for future in [in_thread(lambda c=c: run(c)) for c in contexts]]
+    assert (num_batches < 16) == asks
+    assert caplog.text.count("if job.ends_step:") == (not asks)
+
+
+@pytest.mark.parametrize(("local", "expected"), [(False, 0.0), (True, 0.5)])
+def test_buffers_are_the_main_nodes_unless_each_node_has_its_own_data(local, expected):
+    def run(ctx):
+        model = nn.Linear(1, 1)
+        model.register_buffer("statistic", torch.zeros(1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gt.attach(model, optimizer, strategy="ddp", ctx=ctx, checkpoint_every=0) as job:
+            for inputs in job.shard(DataLoader(torch.ones(8, 1), 8), local=local):
+                model.statistic.fill_(not job.is_main)
+                model(inputs).mean().backward()
+                optimizer.step()
+        return model.statistic.item()
+
+    with MemoryServer() as server:
+        contexts = [server.create_context(min_nodes=2) for _ in range(2)]
+        for future in [in_thread(lambda ctx=ctx: run(ctx)) for ctx in contexts]:
+            assert future.result(PATIENCE) == expected
 
 
 @pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD])

@@ -5,6 +5,7 @@ from pathlib import Path
 import accelerate
 import lightning
 import torch
+import torchmetrics
 import transformers
 from torch import nn
 from torch.nn.functional import mse_loss, softplus
@@ -66,6 +67,7 @@ def hf_trainer(node, kind="rows", strategy="ddp", resume=None, **arguments):
         report_to=[],
         disable_tqdm=True,
         logging_steps=1,
+        include_num_input_tokens_seen="all",
         optim="sgd",
         learning_rate=0.2,
         max_grad_norm=0.3,
@@ -124,6 +126,23 @@ class Supervised(lightning.LightningModule):
         super().__init__()
         self.layers = make_model()
         self.node = node
+        self.matrix = torchmetrics.ConfusionMatrix("multiclass", num_classes=4)
+        self.largest = torchmetrics.MaxMetric()
+        self.area = torchmetrics.AUROC("binary")
+        self.scores = torchmetrics.MetricCollection([torchmetrics.Precision("binary"), torchmetrics.Recall("binary")])
+        self.logged = []
+
+    def update_metrics(self, outputs, rows):
+        self.matrix.update(outputs, TARGETS[rows].argmax(1))
+        self.largest.update(outputs.detach())
+        pair = (outputs[:, 0].detach().sigmoid(), (TARGETS[rows, 0] > 0).long())
+        self.area.update(*pair)
+        self.scores.update(*pair)
+        self.log_dict({"area": self.area, **self.scores}, on_step=False, on_epoch=True)
+
+    def on_train_epoch_end(self):
+        names = ("area", "BinaryPrecision", "BinaryRecall")
+        self.logged.append({name: value for name, value in self.trainer.callback_metrics.items() if name in names})
 
     def forward(self, rows):
         if self.node:
@@ -131,7 +150,9 @@ class Supervised(lightning.LightningModule):
         return self.layers(INPUTS[rows])
 
     def training_step(self, rows, index):
-        loss = mse_loss(self(rows), TARGETS[rows])
+        outputs = self(rows)
+        loss = mse_loss(outputs, TARGETS[rows])
+        self.update_metrics(outputs, rows)
         self.log("loss", loss, on_epoch=True)
         return loss
 
@@ -183,7 +204,22 @@ def lightning_trainer(node, kind="rows", resume=False, strategy="ddp"):
         logger=False,
     )
     trainer.fit(module, loader, DataLoader(range(ROWS), 30), ckpt_path=Path("left-job.ckpt") if resume else None)
+    if kind == "rows":
+        metrics = [module.logged, module.matrix.confmat, module.largest.max_value]
+        torch.save(metrics, "metrics.pt")
     return flat_weights(module), trainer.global_step, trainer.current_epoch
+
+
+def lose_other_node(node, step):
+    """Let the second node raise in its first forward pass of `step`."""
+    on_batch = node.on_batch
+
+    def on_batch_or_fail(job, rows):
+        if node.index and job.step >= step:
+            raise ValueError("planned")
+        on_batch(job, rows)
+
+    node.on_batch = on_batch_or_fail
 
 
 def accelerate_loop(node):

@@ -43,7 +43,12 @@ def single_process(name, server, folder, **options):
 
 def trainer_logs(folder):
     history = json.loads((folder / "state.json").read_text())["log_history"]
-    return {entry["step"]: entry for entry in history if "loss" in entry}
+    times = {"train_runtime": 0, "train_tokens_per_second": 0}
+    return {entry["step"]: entry | times for entry in history if "loss" in entry}
+
+
+def assert_same_metrics(folder):
+    torch.testing.assert_close(*(torch.load(folder / node / "metrics.pt") for node in ("node-0", "plain/node-0")))
 
 
 def slow(*values):
@@ -90,11 +95,42 @@ def test_two_nodes_share_the_work_of_one_process(name, kind, job_server, tmp_pat
         assert logs.keys() == plain.keys()
         for step, entry in logs.items():
             assert entry == pytest.approx(plain[step], abs=2e-4)
+    if (name, kind) == ("lightning_trainer", "rows"):
+        assert_same_metrics(tmp_path)
     # A node whose share of an epoch's shorter last step is empty repeats a row, with a weight of zero. With whole
     # batches it repeats one of those, and also in its first step.
     counts = Counter(first.rows + second.rows)
     num_repeated = 5 * 12 if name == "accelerate_loop" else 4
     assert len(counts) == 60 and min(counts.values()) == 4 and counts.total() <= 4 * 60 + num_repeated
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "strategy"),
+    [
+        ("hf_trainer", "tokens", "ddp"),
+        slow("hf_trainer", "rows", "ddp:delay=1"),
+        slow("lightning_trainer", "rows", "ddp"),
+        ("lightning_trainer", "rows", "ddp:delay=1"),
+        slow("lightning_trainer", "gan", "ddp"),
+    ],
+)
+def test_the_main_node_computes_the_share_of_a_lost_node(name, kind, strategy, job_server, tmp_path):
+    def script(node):
+        call("lose_other_node", node, step=10)
+        return call(name, node, kind=kind, strategy=strategy), gt.init().elastic.record
+
+    expected = single_process(name, job_server, tmp_path, kind=kind)
+    main, other = run_nodes(script, job_server, tmp_path, join_step=2, may_fail=True)
+    assert other.rows and other.error.endswith("planned\n")
+    result, record = main.result
+    assert (record.samples, record.dropped_samples) == (4 * 60, 0)
+    # Look-ahead changes the weights by less than a lost share would.
+    torch.testing.assert_close(result, expected, **({} if strategy == "ddp" else {"rtol": 0, "atol": 0.01}))
+    if name == "hf_trainer":
+        logs, plain = (trainer_logs(tmp_path / node)[16] for node in ("node-0", "plain/node-0"))
+        assert logs["num_input_tokens_seen"] == plain["num_input_tokens_seen"]
+    elif kind == "rows":
+        assert torch.load(tmp_path / "node-0/metrics.pt")[1].sum() == 4 * 60
 
 
 def test_four_bit_gradients_add_no_files_to_a_checkpoint(job_server, tmp_path):

@@ -37,6 +37,12 @@ class Unattached:
     def mean(self, value, weight=1):
         return value
 
+    def track(self, **values):
+        pass
+
+    def metrics(self):
+        return {}
+
     def finish(self):
         pass
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from torch import Tensor
 
@@ -14,12 +15,17 @@ from geartrain.core.elastic import ElasticNode, Work
 class JobMetrics:
     """Collects them from the commits.
 
+    Args:
+        has_short_rounds: Returns whether every step has a round.
+
     Attributes:
         losses: The mean loss over all nodes, for each round of this node that had a finite one.
     """
 
-    def __init__(self, node: ElasticNode) -> None:
+    def __init__(self, node: ElasticNode, has_short_rounds: Callable[[], bool]) -> None:
         self._node = node
+        self.has_short_rounds = has_short_rounds
+        self._notes: list[Any] = []
         self.losses: list[float] = []
         self._sums: dict[str, float] = {}
 
@@ -33,11 +39,26 @@ class JobMetrics:
         self._sums = {}
         return sums
 
+    def add_note(self, note: Any) -> None:
+        """Send a small JSON value with the next commit. Those of a long round would be too many, and are dropped."""
+        if self.has_short_rounds():
+            self._node.count(Work(note=note))
+
+    def take_notes(self) -> list[Any]:
+        """Return the notes of all workers, as far as they were committed since the last call."""
+        notes = self._notes
+        self._notes = []
+        return notes
+
     def on_commit(self, record: JobRecord) -> None:
         """Add the reports of a round."""
         has_new_loss = any(report.loss_denominator > 0 for report in record.reports.values())
         if has_new_loss and record.loss is not None and math.isfinite(record.loss):
             self.losses.append(record.loss)
-        for report in record.reports.values():
+        rejected = {member.id for member in record.members if member.strikes}
+        for node_id, report in record.reports.items():
+            if node_id in rejected or (record.lost and report.has_skipped):  # its samples do not count here
+                continue
+            self._notes += report.notes
             for name, value in report.sums.items():
                 self._sums[name] = self._sums.get(name, 0.0) + value

@@ -145,7 +145,10 @@ class OwedShares(LoopObserver):
         """Restore the result of `state_list`, perhaps on another number of workers."""
         ctx = self._progress.workers.ctx
         workers = {"worker": ctx.rank, "num_workers": ctx.num_workers}
-        self._owed = [PastShare(**each | {"share": BatchShare(**each["share"] | workers)}) for each in state]
+        self._owed = [
+            PastShare(number=each["number"], share=BatchShare(**each["share"] | workers), batches=each["batches"])
+            for each in state
+        ]
 
     def report_rest(self) -> None:
         """Call when the loop has ended. A script that leaves it by itself may have left no step for the last ones."""

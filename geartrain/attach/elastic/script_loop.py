@@ -32,7 +32,7 @@ class ScriptLoop(Loop):
         self._node = node
         self._progress = progress
         self._dispatcher = progress.dispatcher
-        self.metrics = JobMetrics(node)
+        self.metrics = JobMetrics(node, lambda: self._dispatcher.step_hooks.has_one_model)
         self._main_options = MainOptions(node, progress.dispatcher)
         self._local_updates = LocalUpdates(progress)
         self._dispatcher.add_observer(self._local_updates)
