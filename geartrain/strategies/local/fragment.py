@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from geartrain.comm.averaging.flat_tensors import FlatTensors, flat_tensors
 from geartrain.common.compute_accounting import cache_op_costs
 from geartrain.core.optim.hyperparameters import SCHEDULED_OPTIONS
+from geartrain.core.optim.optimizer_wrapper import unwrap_optimizer
 from geartrain.core.task.optimizer_mode import enter_train_mode
 from geartrain.strategies.local.slices import ParameterSlice
 
@@ -259,7 +260,7 @@ def _starts_with_state(optimizer: Optimizer) -> bool:
             if isinstance(group[key], Tensor | list) or group[key] != optimizer.defaults.get(key):
                 return True
     try:
-        return bool(type(optimizer)([torch.zeros(1, 1, device="cpu")]).state)  # type: ignore[call-arg]
+        return bool(type(unwrap_optimizer(optimizer))([torch.zeros(1, 1, device="cpu")]).state)  # type: ignore[call-arg]
     except Exception:  # it takes other arguments
         return True
 
@@ -282,7 +283,7 @@ def load_inner_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
 
 def _state_keys(optimizer: Optimizer, group: dict[str, Any]) -> list[str]:
     """Return the entries of a parameter group that the optimizer's step may write. PyTorch's own write none."""
-    if type(optimizer).__module__.startswith("torch.optim."):
+    if type(unwrap_optimizer(optimizer)).__module__.startswith("torch.optim."):
         return []
     keys = []
     for key, value in group.items():

@@ -134,7 +134,9 @@ class LocalSGDHooks(StepHooks):
         self._merges_fully = not strategy.delay_steps and not strategy.local_weight
         self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_exact)
         self._is_user_loop = not isinstance(loop, TaskLoop)
-        self._new_optimizer_state = new_inner_state_dict(loop.optimizer)
+        # For some optimizers this is a copy of their state. Only an elastic job restarts a replica.
+        may_restart = strategy.reset_optimizer or ctx.elastic is not None
+        self._new_optimizer_state = new_inner_state_dict(loop.optimizer) if may_restart else {}
         self._guard = None if ctx.elastic is None else ReplicaGuard(loop, self._parameters, self._restart_replica)
         self.drift_monitor: DriftMonitor | None = None
         if not (ctx.uses_meta_tensors or ctx.changes_clients):

@@ -19,7 +19,6 @@ from geartrain.core.hooks import NoOpHooks, StepHooks, TrainingLoop
 from geartrain.core.optim.shardability import is_optimizer_shardable
 from geartrain.core.options.user_part import UserPart
 from geartrain.core.strategy import OnLostWorker, Paper, Requirements, Roles
-from geartrain.strategies.local import inner_muon
 from geartrain.strategies.local.hooks import LocalSGDHooks
 from geartrain.strategies.local.options import LocalStepOptions
 
@@ -147,6 +146,8 @@ class LocalSGD(LocalStepOptions):
 
     def bind_worker(self, ctx: Context, task: Task) -> TaskWorker:
         if self.inner_optimizer == "muon":
+            from geartrain.strategies.local import inner_muon
+
             return replace(self, inner_optimizer="task").bind_worker(ctx, inner_muon.task_with_muon(task))
         return super().bind_worker(ctx, task)
 
@@ -156,10 +157,14 @@ class LocalSGD(LocalStepOptions):
     def check_task(self, task: Task, num_workers: int) -> None:
         self._check_outer_optimizer()
         if self.inner_optimizer == "muon":
+            from geartrain.strategies.local import inner_muon
+
             inner_muon.check_muon_fits(task, str(self))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         if self.inner_optimizer == "muon":
+            from geartrain.strategies.local import inner_muon
+
             return inner_muon.muon_warnings(task)
         return ()
 
