@@ -9,10 +9,13 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from geartrain.cli.flags import VerboseFlag
+from geartrain.cli.flags import VerboseFlag, given_parameters
 from geartrain.cli.help_layout import format_command_help
-from geartrain.cli.startup import import_at_startup
+from geartrain.cli.startup import import_at_startup, import_nats_client
 from geartrain.common.logs import log_to_stderr
+
+_POOL_COMMANDS = ("invite", "join", "logs", "run", "serve", "status")
+_COMMANDS_WITHOUT_JOB = ("invite", "list", "logs", "report", "serve", "status")
 
 
 class Command(TyperCommand):
@@ -24,12 +27,21 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         with log_to_stderr(ctx.params.pop("verbose")):
-            if self.name != "list":  # which is over before the checks would be imported
+            if self.name in _POOL_COMMANDS:
+                import_nats_client()
+            if self._has_flags_to_check(ctx):
                 import_at_startup("geartrain.cli.argument_checks")
                 from geartrain.cli.argument_checks import check_arguments
 
                 check_arguments(ctx.params)
             return super().invoke(ctx)
+
+    def _has_flags_to_check(self, ctx: Any) -> bool:
+        """The checks import the simulator, which takes a third of the time of a short command."""
+        if self.name in _COMMANDS_WITHOUT_JOB:
+            return False
+        options = {parameter.name for parameter in self.params if parameter.param_type_name == "option"}
+        return self.name not in _POOL_COMMANDS or bool(options & given_parameters(ctx))
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(format_command_help(self, ctx, {}))

@@ -54,3 +54,14 @@ def import_at_startup(module: str) -> None:
     if module not in sys.modules:
         with sigint_ends_process(), long_lived_objects():
             import_module(module)
+
+
+def import_nats_client() -> None:
+    """Import nats-py without aiohttp, which it loads for WebSockets if that is installed. A pool uses none."""
+    if "aiohttp" in sys.modules:
+        return
+    sys.modules["aiohttp"] = None  # type: ignore[assignment]
+    try:
+        import_at_startup("nats")
+    finally:
+        del sys.modules["aiohttp"]

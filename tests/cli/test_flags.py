@@ -224,3 +224,12 @@ def test_shells_complete_commands(shell):
     }
     done = subprocess.run([sys.executable, "-m", "geartrain"], env=environment, capture_output=True, text=True)
     assert done.returncode == 0 and "compare" in done.stdout and "check" not in done.stdout, done.stderr
+
+
+@pytest.mark.extended
+def test_a_pool_command_imports_neither_the_simulator_nor_a_web_client(tmp_path):
+    command = [sys.executable, "-X", "importtime", "-m", "geartrain", "status"]
+    done = subprocess.run(command, env={**os.environ, "GEARTRAIN_POOL": str(tmp_path)}, capture_output=True, text=True)
+    modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "in no pool" in done.stderr and "nats" in " ".join(modules)
+    assert not modules & {"aiohttp.client", "geartrain.simulator.cluster"}
