@@ -16,3 +16,16 @@ def collect_garbage_less_often(threshold: int) -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*previous)
+
+
+@contextmanager
+def collect_only_new_garbage() -> Iterator[None]:
+    """Hide all older objects from collections within the block. With PyTorch, a pass over them takes 0.1 s."""
+    if gc.get_freeze_count():  # whoever has frozen objects wants them to stay so
+        yield
+        return
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()

@@ -21,6 +21,7 @@ from geartrain.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.garbage_collection import collect_only_new_garbage
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_not_user_files, output_folder
 from geartrain.common.usercode.stack_frames import report_user_errors
@@ -117,7 +118,7 @@ def train(config: TrainConfig) -> RunResult:
 def _train(launch: LaunchedJob, config: TrainConfig, options: RunOptions) -> RunResult:
     run, backend_type = _create_run(config)
     keeping = keep_initial_model(options.seed) if _holds_whole_model(run, options) else nullcontext()
-    with keeping, open_training(run, options, config) as (run, options, startup):
+    with collect_only_new_garbage(), keeping, open_training(run, options, config) as (run, options, startup):
         num_idle = launch.size - run.workers - len(run.strategy.roles(run.workers).services)
         if num_idle > 0:
             startup = startup.with_notes(f"{num_idle} of the {launch.size} launched processes had no work")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import nn
@@ -15,6 +16,7 @@ from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.core.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.core.task.definition import Task
 from geartrain.core.task.fingerprint import fingerprint
+from geartrain.core.task.initial_model import copyable_initial_model, initial_model, kept_seed
 from geartrain.core.task.meta_model import build_meta_model
 from geartrain.core.task.optimizer_mode import has_eval_mode
 from geartrain.core.task.rng import fork_rng
@@ -184,7 +186,14 @@ def _build_dry_run_model(task: Task, seed: int) -> nn.Module | None:
     model = build_meta_model(task, seed)
     if not any(parameter.is_meta for parameter in model.parameters()):
         return model
-    return None if is_too_large_for_dry_run(model) else task.build_model(seed)
+    if is_too_large_for_dry_run(model):
+        return None
+    if kept_seed() == seed:  # the worker takes the original
+        initial_model(task, seed)
+        if (kept := copyable_initial_model(task)) is not None:
+            with suppress(Exception):
+                return copy.deepcopy(kept)
+    return task.build_model(seed)
 
 
 def _check_optimizer(task: Task, model: nn.Module) -> None:

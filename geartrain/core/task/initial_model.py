@@ -6,6 +6,8 @@ builds a new one.
 
 from __future__ import annotations
 
+import io
+import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -80,6 +82,24 @@ def initial_model(task: Task, seed: int) -> nn.Module:
             slot.model = task.build_model(seed)
         slot.task = task
     return slot.model
+
+
+def copyable_initial_model(task: Task) -> nn.Module | None:
+    """Return the kept model of `task`, if there is one and a deep copy would share nothing with it."""
+    slot = _slot.get()
+    if slot is None or slot.model is None or slot.task is None or not has_same_model(slot.task, task):
+        return None
+    # `deepcopy` shares a closure, which may refer to the original's layers. Pickle rejects one.
+    try:
+        _StructurePickler(io.BytesIO()).dump(slot.model)
+    except Exception:
+        return None
+    return slot.model
+
+
+class _StructurePickler(pickle.Pickler):
+    def persistent_id(self, value: object) -> int | None:
+        return 0 if isinstance(value, torch.Tensor) else None
 
 
 def take_initial_model(task: Task, seed: int) -> nn.Module:

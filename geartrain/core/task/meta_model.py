@@ -11,7 +11,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from geartrain.core.task.definition import Task
-from geartrain.core.task.initial_model import free_initial_model, initial_model, kept_seed
+from geartrain.core.task.initial_model import copyable_initial_model, free_initial_model, initial_model, kept_seed
 
 
 def build_meta_model(task: Task, seed: int = 0) -> nn.Module:
@@ -20,6 +20,9 @@ def build_meta_model(task: Task, seed: int = 0) -> nn.Module:
     If its constructors read tensor values, as `from_pretrained` does, it is built with real tensors and uses the memory
     they need. Within `keep_initial_model`, that happens once, and the result is a copy of its structure.
     """
+    if (kept := copyable_initial_model(task)) is not None:
+        with suppress(Exception):
+            return _copy_without_values(kept)
     try:
         with torch.device("meta"), SkipInitMode():
             return task.build_model(seed)

@@ -69,6 +69,30 @@ def test_the_worker_trains_the_model_that_the_checks_have_loaded(is_frozen, num_
     torch.testing.assert_close(result.model.state_dict(), expected.state_dict())
 
 
+class CountsForwards(nn.Sequential):
+    def __init__(self, has_closure):
+        super().__init__(nn.Linear(4, 4), nn.BatchNorm1d(4))
+        self.normalize = (lambda inputs: self[1](inputs)) if has_closure else self[1].forward
+
+    def forward(self, inputs):
+        return self.normalize(self[0](inputs))
+
+
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_a_small_model_is_built_once_before_its_first_step_unless_a_copy_would_share_it(has_closure):
+    devices = []
+    before_first_step = []
+
+    class Remember(gt.Callback):
+        def on_step(self, step):
+            before_first_step[:] = devices
+
+    task = make_task(lambda: devices.append(torch.get_default_device().type) or CountsForwards(has_closure))
+    result = gt.train(task, steps=2, batch=8, callbacks=[Remember()])
+    assert has_closure or before_first_step == ["meta", "cpu"]
+    assert result.model[1].num_batches_tracked == 2  # the dry run has not touched the model that was trained
+
+
 def test_a_model_is_shared_only_for_the_same_task_and_seed_and_until_it_is_taken():
     task = make_task(lambda: nn.Linear(4, 4))
     with keep_initial_model(1):

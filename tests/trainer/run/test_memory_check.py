@@ -1,5 +1,6 @@
 """A training is refused if, and only if, its state exceeds the machine's memory."""
 
+import gc
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.common import resource_limits
 from geartrain.common.errors import ConfigurationError
+from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
@@ -117,10 +119,10 @@ def test_attach_needs_what_the_loop_has_yet_to_allocate(
 
 def test_a_refused_training_has_not_started(limit_cgroup, tmp_path):
     task = make_task(numel=2**10)
-    limit_cgroup(15 * 2**10)
+    limit_cgroup(11 * 2**10)  # besides the weights, which the dry run has loaded
     with pytest.raises(ConfigurationError, match="host memory"):
         gt.train(task, steps=1, batch=2, out=tmp_path, checkpoint_every=1)
-    limit_cgroup(17 * 2**10)
+    limit_cgroup(13 * 2**10)
     assert gt.train(task, steps=1, batch=2, out=tmp_path, checkpoint_every=1).steps == 1
 
 
@@ -130,8 +132,33 @@ def test_local_sgd_restarts_a_trained_optimizer_without_a_copy_of_its_state(opti
     optimizer = optimizer_class(model.parameters())
     model(torch.ones(2)).sum().backward()
     optimizer.step()
-    state = new_inner_state_dict(optimizer)
+    state = new_inner_state_dict(OptimizerWrapper(optimizer, optimizer.step))  # as `attach` passes it
     assert any(state["states"]) == keeps_copy
     load_inner_state_dict(optimizer, state)
     optimizer.step()
     assert inner_state_dict(optimizer)["states"][0]["step"] == 1 + keeps_copy
+
+
+@pytest.mark.parametrize("optimizer_class", [torch.optim.AdamW, torch.optim.Adagrad])
+def test_diloco_adds_three_copies_to_a_trained_optimizer(optimizer_class):
+    model = nn.Linear(997, 499, bias=False)
+    optimizer = optimizer_class(model.parameters())
+
+    def step():
+        model(torch.ones(997)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    def count_copies():
+        tensors = [value for value in gc.get_objects() if type(value) is torch.Tensor and value.layout is torch.strided]
+        return len({tensor.data_ptr() for tensor in tensors if tensor.numel() == model.weight.numel()})
+
+    step()
+    gc.collect()
+    before = count_copies()
+    try:
+        with gt.attach(model, optimizer, strategy="diloco:period=1"):
+            step()
+            assert count_copies() - before == 3
+    finally:
+        torch.distributed.destroy_process_group()
