@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import math
 import tempfile
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
@@ -94,6 +95,9 @@ class ConformanceSuite:
     tolerance: float | None = None
     is_preflight: bool = False
     _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
+    _recent_weights: deque[tuple[object, Weights]] = field(
+        default_factory=partial(deque, maxlen=2), init=False, repr=False
+    )
     _longest_runs: dict[str, int] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
@@ -355,8 +359,14 @@ class ConformanceSuite:
         return train_in_one_process(self._deterministic_task, steps, self.batch, self.seed)
 
     def _trained_weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
-        self._train(self._deterministic_task, strategy, workers, steps)
-        return self._deterministic_task.weights
+        """Train, unless the last comparison had the same run. A strategy's claims mostly share their reference."""
+        run = (strategy, workers, steps)
+        weights = next((weights for earlier, weights in self._recent_weights if earlier == run), None)
+        if weights is None:
+            self._train(self._deterministic_task, strategy, workers, steps)
+            weights = self._deterministic_task.weights
+        self._recent_weights.append((run, weights))
+        return weights
 
     def _train(
         self,
