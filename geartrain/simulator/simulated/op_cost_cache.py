@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from geartrain.common.compute_accounting import HOST_SYNC, OpCostSequence, redirect_callbacks_to
+from geartrain.common.compute_accounting import HOST_SYNC, OpCostSequence, is_inspecting, redirect_callbacks_to
 from geartrain.common.op_cost import OpCost
 from geartrain.simulator.capture.forward_trace import BackwardPass, ForwardOpTrace
 from geartrain.simulator.capture.op_cost import iter_tensors
@@ -155,7 +155,7 @@ class RepeatedOpCostCache:
 
     def pause_interception(self) -> bool:
         # Even untimed code makes the host wait for the queued kernels when it reads a value.
-        if self._mode.queues_kernels or not self._can_cache():
+        if (self._mode.queues_kernels and not is_inspecting()) or not self._can_cache():
             return False
         self._mode.suspend()
         self._is_paused = True

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from geartrain.common.compute_accounting import untimed
+from geartrain.common.compute_accounting import inspecting, untimed
 
 DRIFT_LIMIT = 0.25
 """On five small models, IID data stayed below 0.18, and non-IID data that raised the loss by a tenth exceeded 0.3."""
@@ -72,11 +72,11 @@ class DriftMonitor:
         if self._start is None:
             yield
             return
-        with untimed():
+        with inspecting():
             before = self._sample()
         yield
         if self._correction is not None:  # the block may have called `reset`
-            with untimed():
+            with inspecting():
                 self._correction += self._sample() - before
 
     def end_step(self) -> None:
