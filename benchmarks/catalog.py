@@ -126,11 +126,15 @@ BENCHMARKS = (
         "host-memory", "speed.host_memory:bytes_per_parameter", 5, "an elastic node's extra memory", needs="nats-server"
     ),
     Benchmark("pool-start", "speed.pool_start:added_time", 2, "what `run` adds to a script's start", timed=True),
-    Benchmark("speed-commands", "speed.commands:command_times", 2, "list and predict against importing PyTorch"),
-    Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions and large simulations"),
     Benchmark(
-        "speed-simulated-training", "speed.simulator:training_overhead", 2, "simulated training against plain loops"
+        "speed-commands",
+        "speed.commands.benchmark:command_times",
+        8,
+        "every command and public function beside its baseline",
+        timed=True,
+        needs="nats-server",
     ),
+    Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions and large simulations"),
     Benchmark(
         "speed-user-tasks",
         "speed.user_tasks:simulation_speed",
@@ -138,7 +142,6 @@ BENCHMARKS = (
         "simulating a user's task on one and two cores",
         timed=True,
     ),
-    Benchmark("speed-many-workers", "speed.many_workers:cost", 20, "simulated FedAvg on up to 10,000 clients"),
     Benchmark(
         "speed-federated",
         "speed.federated.compare:cost",
@@ -163,7 +166,6 @@ BENCHMARKS = (
         timed=True,
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
     ),
-    Benchmark("speed-one-worker", "speed.one_worker:step_times", 1, "one worker against a plain loop", timed=True),
     Benchmark("speed-preflight", "speed.preflight:cost", 1, "the preflight check", timed=True),
     Benchmark("speed-train", "speed.training:overhead", 4, "gt.train against torchrun scripts", timed=True),
     Benchmark(

@@ -1,13 +1,8 @@
-"""The CPU time of predictions and simulations, and the overhead of simulated training over plain loops.
-
-Simulated training should take at most 1.3 times as long as the plain loops.
-"""
+"""The CPU time of many predictions, and of very large simulations."""
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable
-from functools import partial
 from itertools import cycle, islice, product
 
 import torch
@@ -18,55 +13,16 @@ from benchmarks.common.timing import time_call
 from geartrain.core.context import Context
 from geartrain.simulator.cluster import load_cluster
 from geartrain.simulator.cluster.what_if import with_cluster_value
-from geartrain.simulator.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.models.workloads import get_workload
 from geartrain.simulator.prediction.analytical import predict
 from geartrain.simulator.prediction.run_spec import RunSpec
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
-from geartrain.tasks.digits import Digits
 from geartrain.trainer.loop.trainer import Trainer
 
-BATCH = 32
-STRATEGIES = ("ddp", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
 CLUSTER = load_cluster("ethernet-10g")
-
-
-def train_plain_loops(workers: int, steps: int) -> None:
-    """Run every rank's training loop without communication."""
-    task = Digits()
-    for rank in range(workers):
-        model = task.build_model(0)
-        optimizer = task.build_optimizer(model)
-        batches = task.batches(rank, workers, BATCH * workers, 0)
-        for _ in range(steps):
-            optimizer.zero_grad()
-            loss = task.batch_loss(model, batches.take())
-            loss.backward()
-            optimizer.step()
-            loss.item()
-
-
-def marginal_cpu_seconds(run: Callable[[int], object], steps: int) -> float:
-    """Return the CPU time of `steps` additional steps, which excludes startup and warm-up."""
-    run(1)
-    return time_call(lambda: run(5 + steps)).cpu - time_call(lambda: run(5)).cpu
-
-
-def training_overhead(quick: bool) -> Outputs:
-    workers, steps, rounds = (2, 5, 1) if quick else (8, 60, 3)
-
-    def simulate_strategy(text: str, steps: int) -> None:
-        trainer = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=BATCH * workers)
-        SimulatedEngine(DEFAULT_COMPUTE).run(trainer, CLUSTER, workers=workers)
-
-    yield Header(f"`digits` on {workers} simulated workers", "CPU time / that of plain loops")
-    plain = partial(train_plain_loops, workers)
-    for strategy in STRATEGIES[:1] if quick else STRATEGIES:
-        simulated = partial(simulate_strategy, strategy)
-        ratios = [marginal_cpu_seconds(simulated, steps) / marginal_cpu_seconds(plain, steps) for _ in range(rounds)]
-        yield f"`{strategy}`", f"{statistics.median(ratios):.2f}"
 
 
 # Each of the following functions traces its models, and returns the work to time.
