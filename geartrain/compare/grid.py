@@ -16,7 +16,7 @@ from geartrain.compare.measure import describe_compared_run
 from geartrain.core.results.run_result import RunSetup
 from geartrain.core.strategy import Strategy, check_batch_size, check_supports_meta
 from geartrain.core.sync_batch_norm import check_sync_batch_norm
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.engine import check_faults_supported
 from geartrain.simulator.runs.backend import place
@@ -88,7 +88,7 @@ class Adjustments:
 
     step_limits: Mapping[str, int] = field(default_factory=dict)
     added_lr_scales: Mapping[LrSearchKey, Sequence[float]] = field(default_factory=dict)
-    trials: Sequence[Trial] = ()
+    trials: Sequence[TuningTrial] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,7 +210,7 @@ class Grid:
             setup = setup.model_copy(update={"max_steps": steps})
         return Job(run, options, self.startup, setup)
 
-    def compared_run(self, trial: Trial) -> Run | None:
+    def compared_run(self, trial: TuningTrial) -> Run | None:
         """Return the one of the `runs` that a trial varies. There may be none after the workers have changed."""
         for run in self.runs:
             is_same = (run.cluster.name, str(run.strategy)) == (trial.cluster, trial.strategy)
@@ -218,7 +218,7 @@ class Grid:
                 return run
         return None
 
-    def trial_job(self, trial: Trial) -> Job:
+    def trial_job(self, trial: TuningTrial) -> Job:
         """Return the job of a trial that has a `compared_run`."""
         run = self.compared_run(trial)
         assert run is not None, "other trials are dropped on resume"

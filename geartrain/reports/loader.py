@@ -43,7 +43,7 @@ JsonObject = Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Trial:
+class TuningTrial:
     """A training with which a comparison tunes a strategy or, with one worker, that worker alone.
 
     Attributes:
@@ -88,7 +88,7 @@ class SavedGrid(BaseModel):
     files: dict[str, str]
     earlier_workers: list[Count] = Field(default_factory=list)
     step_limits: dict[str, Annotated[Count, Field(ge=1)]] = Field(default_factory=dict)
-    trials: list[Trial] = Field(default_factory=list)
+    trials: list[TuningTrial] = Field(default_factory=list)
     runs: Annotated[dict[str, RunSetup], Field(min_length=1)]
 
 

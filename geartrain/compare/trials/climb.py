@@ -16,7 +16,7 @@ from geartrain.compare.grid import Grid
 from geartrain.compare.trials.costs import TrialCosts
 from geartrain.compare.tuner import next_lr_scales, step_limit
 from geartrain.reports.entries import Entry, best_entry
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.reports.tuning import can_vary_batch, cut_short_trials, on_first_seed
 
 _BATCH_FACTOR = 4
@@ -53,7 +53,7 @@ class Climb:
         first_runs: The same on the first seed, which is what they are ranked by.
     """
 
-    def __init__(self, grid: Grid, template: Trial, entries: Sequence[Entry], costs: TrialCosts) -> None:
+    def __init__(self, grid: Grid, template: TuningTrial, entries: Sequence[Entry], costs: TrialCosts) -> None:
         self._grid = grid
         self._template = template
         self._costs = costs
@@ -78,13 +78,13 @@ class Climb:
         settings = [setting for setting in self._neighbors(self.leader) if setting not in self.first_runs]
         return settings + [TrialSetting.of(entry) for entry in cut_short_trials(self.entries)]
 
-    def trial(self, setting: TrialSetting, steps: float) -> Trial:
+    def trial(self, setting: TrialSetting, steps: float) -> TuningTrial:
         """Return a trial on the first seed, which ends at the first evaluation after `steps`."""
         trial = replace(self._template, batch=setting.batch, lr_scale=setting.lr_scale, seed=self._grid.seeds[0])
         job = self._grid.trial_job(trial)
         return replace(trial, steps=step_limit(steps, self.most_steps, job.options.targets, job.setup.steps_per_period))
 
-    def is_new(self, trial: Trial) -> bool:
+    def is_new(self, trial: TuningTrial) -> bool:
         """Return whether a trial on the first seed would get further than any earlier run of its setting."""
         earlier = self.first_runs.get(TrialSetting(trial.batch, trial.lr_scale))
         return earlier is None or (not earlier.runs[0].error and trial.steps > earlier.runs[0].setup.max_steps)

@@ -9,7 +9,7 @@ from geartrain.compare.grid import Grid
 from geartrain.compare.work import WorkModel
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.task.definition import num_eval_samples
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.trainer.loop.early_stopping import FIRST_EVAL_INTERVAL
 
 # The cost of starting and saving a run.
@@ -74,7 +74,7 @@ class TrialCosts:
         work = self._work_model.work(setup.workers, setup.batch, run.steps, num_evaluations, _exchanges_per_step(run))
         return _SIMULATED_START_SECONDS + work
 
-    def spent(self, history: Sequence[Trial], runs: Sequence[RunResult]) -> float:
+    def spent(self, history: Sequence[TuningTrial], runs: Sequence[RunResult]) -> float:
         """Return the cost of the trials in `history`, whose results are `runs`."""
         spent = sum(self.of_run(run) for run in runs)
         # A trial that ran again with more steps has left no result, and had used all its steps.

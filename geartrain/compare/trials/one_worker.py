@@ -12,7 +12,7 @@ from geartrain.compare.trials.costs import TrialCosts
 from geartrain.compare.tuner import next_lr_scales
 from geartrain.core.results.run_result import ONE_WORKER, RunResult
 from geartrain.reports.entries import Entry, best_entries, best_entry, tuning_searches
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.reports.tuning import can_vary_batch
 
 _SAMPLE_MARGIN = 1.5
@@ -43,7 +43,7 @@ class OneWorkerTuning:
         step_times = {reference.batch: baseline.step_time}
         step_times |= {run.setup.batch: run.timing.step_time for run in own if run.timing.step_time}
         self._costs = TrialCosts(grid, step_times)
-        template = history[0] if history else Trial(cluster=cluster, strategy=reference.strategy, workers=1)
+        template = history[0] if history else TuningTrial(cluster=cluster, strategy=reference.strategy, workers=1)
         self._climb = Climb(grid, template, tuning_searches(own)[0] if own else [], self._costs)
 
         num_clusters = len({run.setup.cluster for run in self._compared})
@@ -57,7 +57,7 @@ class OneWorkerTuning:
         reached = [entry for entry in self._climb.entries if entry.statistics("time_to_target")]
         return best_entry(reached) if reached else None
 
-    def next_trials(self) -> list[Trial]:
+    def next_trials(self) -> list[TuningTrial]:
         """Return the first trial, or a challenger of the best one, or the repetitions of that, or nothing."""
         if not self._climb.entries:
             return [self._first_trial()]
@@ -71,7 +71,7 @@ class OneWorkerTuning:
             return self._repetitions()
         return self._longer_runs(leader)
 
-    def _first_trial(self) -> Trial:
+    def _first_trial(self) -> TuningTrial:
         reference = self._reference
         batch = reference.batch
         # A smaller batch needs more steps, which a learning-rate schedule may not have.
@@ -80,7 +80,7 @@ class OneWorkerTuning:
         steps = min(self._steps_for_samples(batch), self._affordable_steps_per_seed(batch))
         return self._climb.trial(TrialSetting(batch, reference.lr_scale or 1.0), steps)
 
-    def _after_failures(self) -> list[Trial]:
+    def _after_failures(self) -> list[TuningTrial]:
         """Halve the learning rate while every trial diverges. No other error would go away."""
         first_runs = self._climb.first_runs
         lowest = min(first_runs, key=lambda setting: setting.lr_scale)
@@ -90,7 +90,7 @@ class OneWorkerTuning:
             return []
         return [self._climb.trial(TrialSetting(lowest.batch, lr_scale), steps)]
 
-    def _challenger(self, leader: Entry) -> Trial | None:
+    def _challenger(self, leader: Entry) -> TuningTrial | None:
         """Return the most promising trial that has not lost to `leader`, and that the budget allows."""
         time_to_beat = leader.statistics("time_to_target")
         for setting in self._climb.challengers():
@@ -107,7 +107,7 @@ class OneWorkerTuning:
                 return trial
         return None
 
-    def _repetitions(self) -> list[Trial]:
+    def _repetitions(self) -> list[TuningTrial]:
         """Repeat the best trial with the other seeds, and then any trial that was faster than their mean."""
         seeds = self._grid.seeds
         repeated = [entry for entry in self._climb.entries if len(entry.runs) == len(seeds)]
@@ -125,7 +125,7 @@ class OneWorkerTuning:
         trial = self._climb.trial(TrialSetting.of(best), SEED_LIMIT * best.runs[0].steps)
         return [replace(trial, seed=seed) for seed in seeds[1:]]
 
-    def _longer_runs(self, leader: Entry) -> list[Trial]:
+    def _longer_runs(self, leader: Entry) -> list[TuningTrial]:
         """No trial has reached the target, so spend the rest on the one that came closest, with all seeds."""
         seeds = self._grid.seeds
         if len(seeds) > 1 and any(len(entry.runs) > 1 for entry in self._climb.entries):

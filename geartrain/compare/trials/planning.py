@@ -16,7 +16,7 @@ from geartrain.compare.trials.strategy import StrategyTuning
 from geartrain.core.results.run_result import RunResult
 from geartrain.core.task.definition import data_sources
 from geartrain.reports.entries import Entry, best_entries, best_entry
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.reports.tuning import leading_entries
 
 _STRATEGY_SHARE = 0.5
@@ -30,7 +30,7 @@ def has_sharded_data(grid: Grid) -> bool:
     return source is not None and source.is_shard
 
 
-def next_trials(grid: Grid, results: Sequence[RunResult]) -> list[Trial]:
+def next_trials(grid: Grid, results: Sequence[RunResult]) -> list[TuningTrial]:
     """Return the trials of the next round, or none if the tuning has ended or does not apply.
 
     Args:
@@ -68,7 +68,7 @@ def _reference(runs: Sequence[RunResult]) -> Entry | None:
 
 def _next_strategy_trials(
     grid: Grid, one_worker: OneWorkerTuning, results: Sequence[RunResult], clusters: Sequence[str]
-) -> list[Trial]:
+) -> list[TuningTrial]:
     """Return a challenger of the strategy that has tried the fewest settings, or else a repetition, or nothing."""
     leaders = []
     for cluster in clusters:
@@ -78,7 +78,7 @@ def _next_strategy_trials(
     spent: dict[tuple[str, int], float] = {}
     for entry in leaders:
         tuning = StrategyTuning(grid, entry, [run for run in results if run.setup.cluster == entry.cluster])
-        first = Trial(cluster=entry.cluster, strategy=entry.strategy, workers=entry.workers, batch=entry.batch)
+        first = TuningTrial(cluster=entry.cluster, strategy=entry.strategy, workers=entry.workers, batch=entry.batch)
         num_trainings = 1 if training_key(grid.trial_job(first)) else len(clusters)
         tunings.append((tuning, num_trainings))
         spent.setdefault((entry.strategy, entry.workers), num_trainings * tuning.spent)

@@ -11,7 +11,7 @@ from geartrain.compare.trials.climb import SEED_LIMIT, TIME_MARGIN, Climb, Trial
 from geartrain.compare.trials.costs import TrialCosts
 from geartrain.core.results.run_result import RunResult
 from geartrain.reports.entries import Entry
-from geartrain.reports.loader import Trial
+from geartrain.reports.loader import TuningTrial
 from geartrain.reports.tuning import can_vary_batch, runs_of_strategy, tried_settings
 
 
@@ -32,7 +32,7 @@ class StrategyTuning:
     def __init__(self, grid: Grid, given: Entry, results: Sequence[RunResult]) -> None:
         self._grid = grid
         self._given = given
-        template = Trial(cluster=given.runs[0].setup.cluster, strategy=given.strategy, workers=given.workers)
+        template = TuningTrial(cluster=given.runs[0].setup.cluster, strategy=given.strategy, workers=given.workers)
         runs = runs_of_strategy(given, results)
         step_times = {run.setup.batch: run.timing.step_time for run in runs if run.timing.step_time}
         self._costs = TrialCosts(grid, step_times, given.runs[0])
@@ -50,7 +50,7 @@ class StrategyTuning:
         """The budget that is needed to repeat its best setting with the other seeds."""
         return self._climb.reserve_for_other_seeds() if self._climb.leader.statistics("time_to_target") else 0.0
 
-    def challenger(self, budget: float, alone: Entry | None) -> Trial | None:
+    def challenger(self, budget: float, alone: Entry | None) -> TuningTrial | None:
         """Return the most promising trial that has not lost to the best one, and has a chance within the budget.
 
         Args:
@@ -78,7 +78,7 @@ class StrategyTuning:
                 return trial
         return None
 
-    def repetition(self, budget: float) -> Trial | None:
+    def repetition(self, budget: float) -> TuningTrial | None:
         """Return another seed of the fastest setting that lacks one and may beat those that have all."""
         seeds = self._grid.seeds
         complete = [entry for entry in self._climb.entries if len(entry.runs) == len(seeds)]
@@ -106,7 +106,7 @@ class StrategyTuning:
     def _steps_to_lose(self, batch: int) -> float:
         return self._climb.steps_in(TIME_MARGIN * self._climb.leader.least_time_to_target, batch)
 
-    def _within(self, budget: float, setting: TrialSetting, steps: float, least_steps: float) -> Trial | None:
+    def _within(self, budget: float, setting: TrialSetting, steps: float, least_steps: float) -> TuningTrial | None:
         """Return a trial of `steps`, or of as many as the budget allows. None if those are fewer than `least_steps`."""
         affordable = math.floor(self._costs.affordable_steps(setting.batch, budget))
         if affordable < max(1.0, least_steps):
