@@ -13,6 +13,7 @@ from typing import Any
 from geartrain.checkpoint.disks import shared_storage_error
 from geartrain.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.common.errors import ConfigurationError, PreemptedError
+from geartrain.common.garbage_collection import collect_only_new_garbage
 from geartrain.common.number_format import format_metrics
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
@@ -140,7 +141,8 @@ def train_many(config: TrainManyConfig) -> TrainManyResult:
                     "under a launcher, {} follows only a single task; leave it out, or start without the launcher",
                     Option("log_to"),
                 )
-        return _train_on_shared_devices(config, options, workers, launch)
+        with collect_only_new_garbage():  # there is a collection after each model
+            return _train_on_shared_devices(config, options, workers, launch)
 
 
 def _check_config(config: TrainManyConfig) -> None:
