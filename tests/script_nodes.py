@@ -18,6 +18,11 @@ from geartrain.runtime.launch.local_launcher import start_fork_server
 TIMEOUT = 120
 
 
+def is_extra_step():
+    """Return whether the caller's loop is in an iteration that only verifies its node."""
+    return any(loop.shield.is_extra for loop in ATTACHED_LOOPS.loops_of_this_thread())
+
+
 @dataclass
 class ScriptNode:
     """One node's view of the test, and afterwards its outcome. The script calls `on_batch` before each forward pass."""
@@ -33,11 +38,11 @@ class ScriptNode:
     error: str | None = None
 
     def on_batch(self, job, rows):
-        loops = ATTACHED_LOOPS.loops_of_this_thread()
-        if any(loop.shield.is_extra for loop in loops):
+        if is_extra_step():
             self.num_extra_batches += 1
             return
-        if not any(loop.assigned_weight == 0 for loop in loops):  # otherwise it only repeats another node's row
+        # Without a share, it only repeats another node's row.
+        if not any(loop.assigned_weight == 0 for loop in ATTACHED_LOOPS.loops_of_this_thread()):
             self.batches.append(rows.tolist())
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():

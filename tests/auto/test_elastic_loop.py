@@ -12,7 +12,7 @@ from geartrain.auto import review
 from geartrain.auto.table import Row
 from tests.auto.jobs import take_last_row
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes
+from tests.script_nodes import is_extra_step, run_nodes
 from tests.trainer.example_loops import Unattached, gan
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -34,7 +34,8 @@ def descend(attach, node=None, epochs=3):
         for rows in loader:
             if node is not None:
                 node.on_batch(job, rows)
-            steps.append((epoch, rows[0].item() // BATCH, scheduler.get_last_lr()[0], model.bias.item()))
+            if not is_extra_step():
+                steps.append((epoch, rows[0].item() // BATCH, scheduler.get_last_lr()[0], model.bias.item()))
             optimizer.zero_grad()
             (model.bias - rows).square().mean().backward()
             optimizer.step()
@@ -59,7 +60,7 @@ def test_each_step_of_each_node_is_one_of_the_plain_loop(join_step, tmp_path):
         assert bias == pytest.approx(expected_bias)
         torch.testing.assert_close(steps, expected_steps[-len(steps) :], rtol=1e-5, atol=0)
     if join_step is None:
-        assert sorted(first.batches[0] + second.batches[0]) == list(range(BATCH))
+        assert sorted(first.batches[1] + second.batches[0]) == list(range(BATCH, 2 * BATCH))  # after the audit
     else:
         assert len(second.batches) < len(expected_steps) - join_step
 

@@ -12,6 +12,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
 import geartrain as gt
+from tests.script_nodes import is_extra_step
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 ROWS = 60
@@ -43,12 +44,13 @@ class Regression(nn.Module):
         return {"loss": mse_loss(self.layers(INPUTS[labels]), TARGETS[labels])}
 
     def work(self, rows):
-        self.num_samples += len(rows)
-        time.sleep(SECONDS_PER_SAMPLE * len(rows))
+        if not is_extra_step():
+            self.num_samples += len(rows)
+            time.sleep(SECONDS_PER_SAMPLE * len(rows))
 
     def build_optimizer(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.5)
-        optimizer.register_step_post_hook(lambda *_: self.history.append(flat_weights(self)))
+        optimizer.register_step_post_hook(lambda *_: is_extra_step() or self.history.append(flat_weights(self)))
         return optimizer
 
 
