@@ -301,7 +301,9 @@ class ElasticSteps:
         self._begin()
         progress.stop()
         has_own_data = progress.plan.batch is None or progress.plan.local_samples is not None
-        self._node.finish(self._finish_strategy, averages_buffers=has_own_data and self._load_final_model is None)
+        has_own_averages = not self._dispatcher.step_hooks.has_one_model and bool(progress.extra_tensors())
+        averages = (has_own_data or has_own_averages) and self._load_final_model is None
+        self._node.finish(self._finish_strategy, averages_buffers=averages)
         self._loop.owed.report_rest()
         progress.move_to(self._node.step)
         if self._node.final_step is None:
