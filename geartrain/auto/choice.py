@@ -29,7 +29,7 @@ _MAX_LISTED_VALUES = 8
 _EXACT = "exact training, so no loss of quality"
 
 _CHOICE_TOKEN = re.compile(
-    r"(replicate=)?(single|ddp|fsdp|hsdp|parallel)"
+    r"(replicate=)?(single|ddp|fsdp|hsdp|parallel|pipeline)"
     r"|codec=(bf16|int8|int4)|adaptive_bits=true|delay_after=\d+"
     r"|(bucket_size|dp_shard|num_microbatches|activation_checkpoint|offload_state|delay)=[\w.]+"
     r"|(pp|pipeline_rounds|split_points|reshard_after_forward)=[\w.+-]+"

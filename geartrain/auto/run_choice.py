@@ -17,6 +17,7 @@ from geartrain.auto.hardware import (
     with_step_times,
 )
 from geartrain.auto.job import AutoJob
+from geartrain.auto.pool_pipeline import choose_pipeline, replica_bytes
 from geartrain.auto.strategy import Auto
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.core.context import Context
@@ -35,6 +36,7 @@ from geartrain.simulator.costs.cache import CostCache
 from geartrain.simulator.costs.terms import set_node_speeds
 from geartrain.simulator.runs.backend import ChoiceRequest
 from geartrain.simulator.runs.run import with_cluster
+from geartrain.simulator.runs.stage_memory import measure_available_memory
 from geartrain.simulator.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.trainer.loop.step_time import estimate_step_time, measure_step_times
@@ -93,6 +95,9 @@ class _Chooser:
     def choose(self) -> Choice:
         """Return the choice: that of the checkpoint, or a new one."""
         start = self.request.checkpoint
+        is_resized = start is not None and start.num_workers != self.request.run.workers
+        if (start is None or is_resized) and (pipeline := self._split_over_pool()) is not None:
+            return pipeline
         if start is None:
             return self._choose_anew()
         strategy = keep_choice(start.run.get("strategy"), exact=self.auto.exact)
@@ -110,6 +115,22 @@ class _Chooser:
             return replace(kept, speeds=tuple(start.worker_speeds))
         return replace(kept, speeds=self._choose_anew().speeds)
 
+    def _split_over_pool(self) -> Choice | None:
+        """Return a pipeline over the machines of a pool, if one of them cannot hold a replica."""
+        run = self.request.run
+        launch = current_launch(run.engine)
+        if not launch.is_on_pool or run.workers == 1 or self.request.task.quantized:
+            return None
+        device_type = select_device(self.request.options.device, run.workers)
+        available = measure_available_memory(launch, device_type, run.workers)
+        if replica_bytes(self.request.task) <= min(available):
+            return None
+        found = self._measure(self._job_on(self._nominal_hardware()), times_step=False, nominal=None)
+        by_node = dict(sorted(zip(found.nodes, available, strict=True), reverse=True))  # the least of each node
+        found = replace(found, memory=min(available), node_memories=tuple(by_node[node] for node in sorted(by_node)))
+        choice = choose_pipeline(self._job_on(found), self.request.workload, available, device_type)
+        return choice.with_reason("Measured", found.describe())
+
     def _choose_anew(self) -> Choice:
         run = self.request.run
         if run.engine == "simulated" and self.request.workload is not None:
@@ -124,19 +145,25 @@ class _Chooser:
         if reason is not None:
             return choose_by_memory(job, reason)
 
+        times_step = plain.fits_with_margin and self._weights_fit(nominal)
+        found = self._measure(job, times_step=times_step, nominal=None if run.engine == "real" else nominal)
+        return self._choose_checked(self._job_on(found)).with_reason("Measured", found.describe())
+
+    def _measure(self, job: AutoJob, *, times_step: bool, nominal: Hardware | None) -> Hardware:
+        run = self.request.run
         program = _HardwareMeasurement(
             task=self.request.task,
             samples=math.ceil(run.batch / run.workers),
-            times_step=plain.fits_with_margin and self._weights_fit(nominal),
+            times_step=times_step,
             flop_per_sample=job.workload.model_flop if self.request.workload is not None else None,
             dtype=_DTYPES.get(job.workload.dtype, torch.float32),
-            nominal=None if run.engine == "real" else nominal,
+            nominal=nominal,
         )
         record = self.request.engine.run(program, run.cluster, workers=run.workers, seed=self.request.options.seed)
         if record.interrupted:
             raise KeyboardInterrupt(record.interrupted)
-        found: Hardware = launch.on_rank_zero(lambda: record.results[0])
-        return self._choose_checked(self._job_on(found)).with_reason("Measured", found.describe())
+        found: Hardware = current_launch(run.engine).on_rank_zero(lambda: record.results[0])
+        return found
 
     def _choose_checked(self, job: AutoJob) -> Choice:
         """Choose for `job`, but use a paper's method, look-ahead or a split model only after a preflight check."""
@@ -255,7 +282,8 @@ class _Chooser:
             is_real=self.request.run.engine == "real",
             exact=self.auto.exact,
             disk_by_rank=self.request.disks.leader_by_rank,
-            keeps_all_nodes=self.request.checkpoint is not None,
+            # On a pool, a rank saves under its own number, so none can stand by.
+            keeps_all_nodes=self.request.checkpoint is not None or current_launch(self.request.run.engine).is_on_pool,
         )
 
 

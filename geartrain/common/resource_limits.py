@@ -120,11 +120,24 @@ def memory_capacity_bytes() -> int | None:
 def _memory_limits() -> Iterator[int]:
     if memory := host_memory():
         yield memory[1]
+        yield from _data_limit()
     for folder in _cgroup_folders("memory"):
         limit = _read_kernel_limit_file(folder / "memory.max", folder / "memory.limit_in_bytes")
         used = _read_kernel_limit_file(folder / "memory.current", folder / "memory.usage_in_bytes")
         if limit is not None and used is not None:
             yield max(limit - used + _reclaimable_cache_bytes(folder), 0)
+
+
+def _data_limit() -> Iterator[int]:
+    """Yield what is left of `ulimit -d`, if that is set. Only on Linux does it cover all allocations."""
+    if IS_LINUX:
+        import resource
+
+        import psutil
+
+        limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
+        if limit != resource.RLIM_INFINITY:
+            yield max(limit - psutil.Process().memory_info().data, 0)
 
 
 def _thread_limits() -> Iterator[int]:

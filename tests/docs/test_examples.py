@@ -63,7 +63,7 @@ EXCEPTIONS = [
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
     ("train/fixed-jobs.md", "", "needs several machines; tests/pool/fixed/ runs such commands"),
     ("reference/security.md", "join_as_trainer.sh", "creates an account"),
-    ("train/large-models.md", "torchrun --nnodes 3", "needs three nodes with GPUs, and downloads a model"),
+    ("train/large-models.md", "geartrain train --pool", "needs three machines with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
     ("reference/papers/gen-async.md", "geartrain reproduce", "tests/papers/test_experiments.py runs it"),

@@ -38,7 +38,7 @@ def check_replica_fits_gpu(task: Task) -> None:
     if required > available:
         raise ConfigurationError(
             "the model does not fit on this node, and every node of an elastic job holds all of it: its weights take "
-            "{}, and the device has {}\n  {}, or start the nodes with torchrun and {}",
+            "{}, and the device has {}\n  {}, or split it with `geartrain train --pool` and {}",
             format_memory(required),
             format_memory(available),
             _SMALLER_MODEL_ADVICE,
@@ -76,8 +76,8 @@ def check_host_memory(
     parts = {name: workers * size for name, size in parts.items() if size}
     if saves_model and 2 * trained_bytes > sum(parts.values()):
         parts = {"the final weights": trained_bytes, "the model that saves them": trained_bytes}
-    advice = _SMALLER_MODEL_ADVICE + ", or split the model over more machines with torchrun and {}"
-    check_parts_fit(parts, capacity, workers, advice, Option("strategy", "fsdp"))
+    advice = _SMALLER_MODEL_ADVICE + ", or split the model over more machines with `geartrain train --pool` and {}"
+    check_parts_fit(parts, capacity, workers, advice, Option("strategy", "pipeline"))
 
 
 def _update_bytes(task: Task) -> dict[str, int]:

@@ -9,7 +9,7 @@ from geartrain.checkpoint.frozen import check_same_base, find_rebuilt_parameters
 from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.serialization import read_state
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, NeedsFixedJobError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
 from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
@@ -165,6 +165,15 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
 
 def _check_memory(run: BaseRun, options: RunOptions, task: Task) -> None:
     """Raise `ConfigurationError` if this machine cannot hold the replicas of its workers."""
+    try:
+        _check_replicas_fit(run, options, task)
+    except ConfigurationError as error:
+        if run.strategy.name == "auto" and options.node_role.is_elastic:  # in a fixed job, it splits the model
+            raise NeedsFixedJobError(*error.args) from None
+        raise
+
+
+def _check_replicas_fit(run: BaseRun, options: RunOptions, task: Task) -> None:
     strategy = run.strategy
     workers = run.workers
     if run.engine != "real" or strategy.splits_model or task.kind is not None:
