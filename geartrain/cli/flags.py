@@ -22,6 +22,10 @@ def training_flag(name: str, *spellings: str) -> Any:
 
 
 DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
+NodesFlag = Annotated[
+    int | None,
+    typer.Option(metavar="N", min=1, help="With --pool, wait for N machines, with this one. (default: all online)"),
+]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 VerboseFlag = Annotated[
     bool, typer.Option("--verbose", help="Show the log on stderr: watchdog, checkpoints and cache use.")

@@ -147,7 +147,7 @@ class Launcher:
                 raise self._connection.rejection
             await asyncio.sleep(_POLL_SECONDS / 5)
         if self._connection.current is None:
-            start = "starting alone, and " if self._request.nodes is None else ""
+            start = "starting alone, and " if self._request.may_be_elastic else ""
             self._say(f"{start}trying again to reach the pool ({self._connection.error})")
             return
         await asyncio.sleep(_LISTEN_SECONDS)
@@ -164,7 +164,7 @@ class Launcher:
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
             held_back = f", but not {secrets}" if secrets else ""
             self._say(f"{line}{held_back}; `geartrain run --dry-run` lists them")
-        elif self._request.nodes is None:
+        elif self._request.may_be_elastic:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
         elif secrets:
@@ -174,7 +174,7 @@ class Launcher:
         if command[0].endswith(".py"):
             command = [find_python(), *command]
         self._invite.write(folder / "invite")  # trackers may record the environment
-        if self._request.nodes is None:
+        if self._request.may_be_elastic:
             code = await self._run_elastic_job(command, folder)
             if code != NEEDS_FIXED_JOB_CODE or not self._request.is_own_command:
                 return code

@@ -56,6 +56,11 @@ class RunRequest(BaseModel):
         return self.command[:2] in (["geartrain", "train"], ["geartrain", "compare"])
 
     @property
+    def may_be_elastic(self) -> bool:
+        """Whether its job begins as an elastic one."""
+        return self.nodes is None and self.command[:2] != ["geartrain", "compare"]
+
+    @property
     def command_hash(self) -> str:
         """Identifies the command in `NotedTraining`."""
         return hashlib.sha256(os.fsencode(shlex.join(self.command))).hexdigest()

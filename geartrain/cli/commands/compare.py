@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.errors import reject_engine_under_launcher, run_and_report
+from geartrain.cli.commands.run import run_own_command
+from geartrain.cli.errors import ARGUMENTS_KEY, reject_engine_under_launcher, run_and_report
 from geartrain.cli.flags import (
     BatchSplitFlag,
     ComputeModelFlag,
@@ -18,6 +19,7 @@ from geartrain.cli.flags import (
     JsonFlag,
     LogEveryFlag,
     LogToFlag,
+    NodesFlag,
     OverwriteFlag,
     TimeoutFlag,
     TrustFlag,
@@ -43,6 +45,7 @@ HELP_EPILOG = (
     "--target-metric 0.9 --seeds 3 --plot bandwidth.pdf\n\n"
     "geartrain compare ps ring --workload resnet50 --cluster ethernet-10g --workers 2,4,8 --plot scaling.pdf\n\n"
     "geartrain compare --task digits --engine real --workers 2,4 --steps 100\n\n"
+    "geartrain compare --pool ddp gear diloco --task digits --steps 100 --out runs/mine\n\n"
     "geartrain compare --resume runs/a --trust --plot accuracy.pdf"
 )
 
@@ -99,6 +102,10 @@ def compare(
             "cluster's bandwidth and latency.",
         ),
     ] = "simulated",
+    pool: Annotated[
+        bool, typer.Option("--pool", help="Measure on the machines of your pool, and predict for their links.")
+    ] = False,
+    nodes: NodesFlag = None,
     steps: Annotated[
         int | None,
         typer.Option(
@@ -206,6 +213,13 @@ def compare(
 
     Exit code 1 if a run failed (the others continue), 2 if the request is invalid, 130 after Ctrl-C.
     """
+    given = given_parameters(context)
+    if pool:
+        for name in sorted(given & {"workload", "search", "cluster", "engine", "compute", "jobs"}):
+            raise ConfigurationError(f"--pool trains a --task on your own machines; leave out --{name}")
+        raise typer.Exit(run_own_command("compare", context.meta[ARGUMENTS_KEY], nodes))
+    if nodes is not None:
+        raise ConfigurationError("--nodes counts the machines of a pool; add --pool")
     import_at_startup("geartrain.compare.compare")
     import geartrain as gt
     from geartrain.compare.output_folder import restore_arguments
@@ -213,8 +227,9 @@ def compare(
     from geartrain.reports.figure import check_figure_path
     from geartrain.reports.loader import GRID_FILE
     from geartrain.runtime.launch.launch import current_launch
+    from geartrain.trainer.run import fixed_job
 
-    given = given_parameters(context)
+    fixed_job.use_pool_as_launcher()
     if names:
         if strategies:
             raise ConfigurationError(f"{names[0]!r} is not part of --strategies; separate its items with commas only")
@@ -255,29 +270,37 @@ def compare(
     if budget is not None:
         raise ConfigurationError("--budget limits a search; add --search")
 
+    def resolve_arguments(starts: bool) -> dict[str, Any]:
+        own = {**flags, "out": folder, "resume": resume is not None and not starts, "overwrite": overwrite}
+        if fixed_job.is_in_fixed_job():
+            own |= fixed_job.restart_arguments(folder, lambda folder: (folder / GRID_FILE).exists())
+        if folder is not None and own["resume"]:
+            saved = restore_arguments(folder, {name: flags[name] for name in flags if name in given})
+            own = {"device": None, **saved, "out": folder, "resume": True, "overwrite": own["overwrite"]}
+        return own
+
     def command() -> Comparison:
-        arguments = flags
         launch = current_launch()
         # `--out DIR --resume` starts a comparison if the folder has none.
         starts = launch.on_rank_zero(lambda: out is not None and not overwrite and not (out / GRID_FILE).exists())
-        resumes = resume is not None and not starts
-        if resume is not None and resumes:
-            arguments = restore_arguments(resume, {name: arguments[name] for name in arguments if name in given})
-        reject_engine_under_launcher(arguments["engine"])
+        if launch.is_on_pool:
+            arguments = launch.on_rank_zero(lambda: resolve_arguments(starts))
+        else:
+            arguments = resolve_arguments(starts)
+            reject_engine_under_launcher(arguments["engine"])
         if plot and launch.rank == 0:
-            check_figure_path(plot, overwrite or resumes)
+            check_figure_path(plot, overwrite or arguments["resume"])
             if arguments.get("workload") and len(set(arguments["workers"] or ())) == 1:
                 raise ConfigurationError("--plot has no loss to draw for a workload; give --task, or --workers 2,4,8")
-        return gt.compare(
-            **arguments,
-            out=folder,
-            resume=resumes,
-            # Without a folder, --overwrite is meant for the figure.
-            overwrite=overwrite and (folder is not None or plot is None),
-            jobs=jobs,
-            timeout=timeout,
-            progress=True,
-        )
+        # Without a folder, --overwrite is meant for the figure.
+        arguments["overwrite"] &= folder is not None or plot is None
+        compare_with = partial(gt.compare, jobs=jobs, timeout=timeout, progress=True)
+        if not launch.is_on_pool:
+            return compare_with(**arguments)
+        from geartrain.cli.compare_on_pool import on_measured_pool
+
+        with on_measured_pool(arguments) as own:
+            return compare_with(**own)
 
     with allow_code_from_data_files(trust):
         code = run_and_report(command, lambda found: _show(found, folder, plot, as_json, details), as_json, timeout)

@@ -1,4 +1,4 @@
-"""The `geartrain run` command, and `geartrain train --pool`."""
+"""The `geartrain run` command, and `--pool` of `train` and `compare`."""
 
 from __future__ import annotations
 
@@ -38,8 +38,11 @@ _TRAIN = ["geartrain", "train"]
 
 _RANK_LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate", "deepspeed", "mpirun")
 
-_LOCAL_TRAIN_FLAGS = ("--out", "--resume", "--workers", "--device", "--micro-batch", "--log-to")
-"""The flags of `train` that concern only the machine on which they are given."""
+_LOCAL_FLAGS = {
+    "train": ("--out", "--resume", "--workers", "--device", "--micro-batch", "--log-to"),
+    "compare": ("--out", "--resume", "--device", "--log-to", "--plot"),
+}
+"""The flags of our own commands that concern only the machine on which they are given."""
 
 
 class _RunCommand(Command):
@@ -117,13 +120,14 @@ def run(
     raise typer.Exit(_launch(request, resume=resume))
 
 
-def train_on_pool(arguments: list[str], nodes: int | None) -> int:
-    """Run `geartrain train` with these arguments on the pool, and return its exit code."""
+def run_own_command(name: str, arguments: list[str], nodes: int | None) -> int:
+    """Run `geartrain train` or `geartrain compare` with these arguments on the pool, and return its exit code."""
     from geartrain.pool.run_record import RunRequest
 
+    # The options of a config file are among the arguments.
     own = [argument for argument in _without_flags(arguments, ("--config", "--nodes")) if argument != "--pool"]
-    # The file's options are among the arguments.
-    return _launch(RunRequest(command=[*_TRAIN, *own], nodes=nodes), resume=False)
+    request = RunRequest(command=["geartrain", name, *own], nodes=nodes, min_nodes=2 if name == "compare" else 1)
+    return _launch(request, resume=False)
 
 
 def _launch(request: RunRequest, *, resume: bool) -> int:
@@ -141,15 +145,16 @@ def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]
     from geartrain.pool.programs.shipment import ProgramShipment
     from geartrain.pool.shipment import Shipment
 
-    _check_command(request.command)
+    _check_command(request)
     if request.nodes is not None and not request.is_own_command:
         _check_program(request)
         return request.command, ProgramShipment(request, request.command)
     command = request.command
     node_command = request.command
-    if command[:2] == _TRAIN:
-        command = [sys.executable, "-m", *_train_command(request, resume)]
-        node_command = [word for word in _without_flags(command, _LOCAL_TRAIN_FLAGS) if word != "--overwrite"]
+    if request.is_own_command:
+        command = [sys.executable, "-m", *_own_command(request, resume)]
+        local_flags = _LOCAL_FLAGS[request.command[1]]
+        node_command = [word for word in _without_flags(command, local_flags) if word != "--overwrite"]
     return command, Shipment(request, node_command)
 
 
@@ -176,16 +181,16 @@ def _show_shipment(shipment: Shipment, *, as_json: bool) -> None:
     print(escape_control_characters("\n".join(lines)))
 
 
-def _check_command(command: list[str]) -> None:
+def _check_command(request: RunRequest) -> None:
     from geartrain.pool.environment import END_FILE_VARIABLE, FIXED_JOB_VARIABLE
 
-    program = command[0]
+    program = request.command[0]
     if END_FILE_VARIABLE in os.environ or FIXED_JOB_VARIABLE in os.environ:
         raise ConfigurationError("this command is already part of a job on the pool, and cannot start another")
     if program.endswith(".py"):
         if not os.path.isfile(program):
             raise ConfigurationError("there is no script {!r}", program)
-    elif command[:2] != _TRAIN and shutil.which(program) is None:
+    elif not request.is_own_command and shutil.which(program) is None:
         raise ConfigurationError("{!r} is neither a Python file nor a program on the PATH", program)
 
 
@@ -204,12 +209,12 @@ def _check_program(request: RunRequest) -> None:
             )
 
 
-def _train_command(request: RunRequest, resume: bool) -> list[str]:
+def _own_command(request: RunRequest, resume: bool) -> list[str]:
     command = list(request.command)
     if request.strategy is not None:
         command = [*_without_flags(command, ("--strategy",)), f"--strategy={request.strategy}"]
     flags = {word.partition("=")[0] for word in command}
-    if flags.isdisjoint(("--strategy", "--config")):
+    if command[:2] == _TRAIN and flags.isdisjoint(("--strategy", "--config")):
         command.append("--strategy=auto")
     if resume and "--resume" not in flags:
         command = [*(word for word in command if word != "--overwrite"), "--resume"]

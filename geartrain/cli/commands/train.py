@@ -16,9 +16,9 @@ from typing import Annotated, Any, cast
 import typer
 
 from geartrain.cli.command import CommandSpec
-from geartrain.cli.commands.run import train_on_pool
+from geartrain.cli.commands.run import run_own_command
 from geartrain.cli.errors import ARGUMENTS_KEY, reject_engine_under_launcher, run_and_report
-from geartrain.cli.flags import JsonFlag, training_flag
+from geartrain.cli.flags import JsonFlag, NodesFlag, training_flag
 from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.cli.startup import import_at_startup
 from geartrain.common.errors import ConfigurationError, NeedsFixedJobError
@@ -86,10 +86,7 @@ def train(
         str | None, _typer_option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")
     ] = None,
     pool: Annotated[bool, typer.Option("--pool", help="Let the machines of your pool help, as in `run`.")] = False,
-    nodes: Annotated[
-        int | None,
-        typer.Option(metavar="N", min=1, help="With --pool, wait for this many machines, and train on exactly those."),
-    ] = None,
+    nodes: NodesFlag = None,
     as_json: JsonFlag = False,
     **options: Any,
 ) -> None:
@@ -108,14 +105,14 @@ def train(
     if pool:
         if options["join"] is not None or options["main"] is not None:
             raise ConfigurationError("--pool makes this machine the main node of its pool; leave out --join and --main")
-        raise typer.Exit(train_on_pool(context.meta[ARGUMENTS_KEY], nodes))
+        raise typer.Exit(run_own_command("train", context.meta[ARGUMENTS_KEY], nodes))
     if nodes is not None:
         raise ConfigurationError("--nodes counts the machines of a pool; add --pool")
     import_at_startup("geartrain.trainer.train")
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.core.results.run_result import RunResult
     from geartrain.trainer.run import fixed_job
-    from geartrain.trainer.run.resume import CHECKPOINT_DIR, describe_interruption
+    from geartrain.trainer.run.resume import describe_interruption
 
     fixed_job.use_pool_as_launcher()
 
@@ -126,9 +123,7 @@ def train(
         function = _select_train_or_train_many(task, layer_groups)
         arguments = {**options, "out": folder, "resume": resume is not None}
         if fixed_job.is_in_fixed_job():
-            arguments = fixed_job.arguments_of_attempt(arguments, CHECKPOINT_DIR)
-            if "RANK" in os.environ:  # --workers has counted the processes of this machine
-                arguments["workers"] = None
+            arguments = fixed_job.training_arguments(arguments)
         try:
             return function(**arguments, progress=True)
         except NeedsFixedJobError:

@@ -49,7 +49,7 @@ def write_cluster_file(path: Path, *, overwrite: bool, workers: int | None, devi
     """
     with join_launch() as launch:
         launch.on_rank_zero(lambda: check_output_files([path], overwrite))
-        measurements = _measure_workers(workers, device)
+        measurements = measure_workers(workers, device)
         if launch.rank != 0:
             return None
         cluster = build_cluster(path.stem, measurements)
@@ -57,7 +57,7 @@ def write_cluster_file(path: Path, *, overwrite: bool, workers: int | None, devi
         return cluster
 
 
-def _measure_workers(workers: int | None, device: str | None) -> list[WorkerMeasurement]:
+def measure_workers(workers: int | None, device: str | None) -> list[WorkerMeasurement]:
     """Return the measurements of all workers on rank 0, and an empty list on the other ranks."""
     num_workers = default_num_workers("real", device) if workers is None else resolve_worker_count(workers)
     launch = current_launch()

@@ -368,11 +368,9 @@ def begin_output(options: RunOptions, startup: Startup) -> None:
 
     An earlier model stays until the new one is complete.
     """
-    if options.out is None:
-        return
-    if options.overwrite:
+    if options.out is not None and options.overwrite:
         remove_outputs(options.out, [*_HISTORY_NAMES, TENSORBOARD_DIR])
-    if startup.config_file is not None:
+    if options.out is not None and startup.config_file is not None:
         write_files_atomically({options.out / CONFIG_FILE: startup.config_file.encode(errors="replace")})
     note_output_begun()
 

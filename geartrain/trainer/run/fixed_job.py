@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from geartrain.checkpoint.files import list_checkpoints
-from geartrain.common.storage import parse_location
 from geartrain.pool.environment import FIXED_JOB_VARIABLE
 from geartrain.runtime.launch.launch import current_launch, replace_launcher
 from geartrain.runtime.launch.rank_process import INSIDE_RANK_ENV_VAR
+from geartrain.trainer.run.resume import CHECKPOINT_DIR
 
 _MAIN_NODE_ARGUMENTS = ("out", "resume", "overwrite", "device")
 """The other machines get the command without these."""
@@ -35,21 +36,24 @@ def note_output_begun() -> None:
         _begun_file().touch()
 
 
-def arguments_of_attempt(arguments: dict[str, Any], checkpoint_dir: str | None) -> dict[str, Any]:
-    """Complete a command's arguments from the main node's, so that each attempt continues the last. Call on all ranks.
+def restart_arguments(out: Path | None, can_resume: Callable[[Path], bool]) -> dict[str, bool]:
+    """Return the `resume` and `overwrite` with which a command continues an earlier attempt, if any. Call on rank 0."""
+    if out is None or not _begun_file().exists():
+        return {}
+    resume = can_resume(out)
+    return {"resume": resume, "overwrite": not resume}
 
-    Args:
-        checkpoint_dir: Where in `out` the command has its checkpoints. None if it can resume without any.
-    """
+
+def training_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Complete the arguments of `geartrain train` from those of the main node. Call on all ranks."""
 
     def decide() -> dict[str, Any]:
         own = {name: arguments[name] for name in _MAIN_NODE_ARGUMENTS}
-        if own["out"] is None or not _begun_file().exists():
-            return own
-        can_resume = checkpoint_dir is None or bool(list_checkpoints(parse_location(own["out"]) / checkpoint_dir))
-        return own | {"resume": can_resume, "overwrite": not can_resume}
+        return own | restart_arguments(own["out"], lambda out: bool(list_checkpoints(out / CHECKPOINT_DIR)))
 
-    return arguments | current_launch().on_rank_zero(decide)
+    launch = current_launch()
+    workers = None if launch.is_launched else arguments["workers"]  # it has counted the processes of this machine
+    return {**arguments, **launch.on_rank_zero(decide), "workers": workers}
 
 
 def _begun_file() -> Path:

@@ -14,6 +14,7 @@ from geartrain.common.storage import is_in_memory, is_remote, parse_location, re
 from geartrain.common.units import parse_time
 from geartrain.core.node_role import NodeRole
 from geartrain.network.invite import Invite
+from geartrain.runtime.launch.launch import current_launch
 from geartrain.trainer.callbacks import Callback, CallbackLike, StepMetrics
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 from geartrain.trainer.loop.elastic_config import check_can_join
@@ -270,7 +271,7 @@ def as_folder(out: str | Path | None, *, allow_url: bool = False) -> Path | None
         return None
     if not isinstance(out, str | Path) and not is_remote(out):
         raise argument_type_error("out", out, "the path of a folder")
-    if not allow_url:
+    if not allow_url and not current_launch().is_on_pool:  # see `share_folder`
         reject_url(out)
     return parse_location(out)
 

@@ -26,7 +26,7 @@ from geartrain.trainer.run.options import RunOptions
 from geartrain.trainer.run.run import BaseRun, RunT, unchecked_copy
 
 _NUM_SAMPLES = 32
-_OPTIONS_OF_ONE_PROCESS = ("callbacks", "progress", "log_to", "timeout")
+_OPTIONS_OF_ONE_PROCESS = ("out", "callbacks", "progress", "log_to", "timeout")
 _ADVICE = "give all of them the same task and options, and seed what is random"
 _OUT_ADVICE = "give all of them the same path; to train, each node may have it on its own disk"
 _DATA_ADVICE = (
@@ -44,7 +44,8 @@ def agree_on_runs(runs: Sequence[RunT], options: RunOptions) -> list[RunT]:
     """
     launch = current_launch(runs[0].engine)
     _check_overwrite(launch, options)
-    check_same(launch, {"out": _text(options.out)}, _OUT_ADVICE)
+    if not launch.is_on_pool:  # there, all save in the folder of rank 0
+        check_same(launch, {"out": _text(options.out)}, _OUT_ADVICE)
     check_same(launch, _describe_options(runs, options))
     for run in runs:
         launch.check_size(run.workers, len(run.strategy.roles(run.workers).services))
