@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import sys
 from contextlib import suppress
 from itertools import takewhile
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -126,8 +128,16 @@ def run_own_command(name: str, arguments: list[str], nodes: int | None) -> int:
 
     # The options of a config file are among the arguments.
     own = [argument for argument in _without_flags(arguments, ("--config", "--nodes")) if argument != "--pool"]
-    request = RunRequest(command=["geartrain", name, *own], nodes=nodes, min_nodes=2 if name == "compare" else 1)
+    min_nodes = 2 if name == "compare" else 1
+    request = RunRequest(command=["geartrain", name, *own], include=_model_files(own), nodes=nodes, min_nodes=min_nodes)
     return _launch(request, resume=False)
+
+
+def _model_files(arguments: list[str]) -> list[str]:
+    """Return the weights of a task's `model=FOLDER` in the working folder, which are sent whatever their size."""
+    folders = [Path(name) for argument in arguments for name in re.findall(r"[:,]model=([^,]+)", argument)]
+    own = [folder for folder in folders if Path(os.path.abspath(folder)).is_relative_to(Path.cwd())]
+    return sorted(str(path) for folder in own for path in folder.glob("*.safetensors"))
 
 
 def _launch(request: RunRequest, *, resume: bool) -> int:

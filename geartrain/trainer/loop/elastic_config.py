@@ -55,8 +55,8 @@ def check_can_join(strategy: Strategy, task: Task, num_workers: int) -> None:
     if strategy.splits_model and not strategy.supports_elastic and not strategy.roles(num_workers).services:
         raise StrategyError(
             "{} needs a fixed set of workers, so it cannot train with {}: every elastic node holds the whole model\n"
-            "  to split the model across nodes, use `geartrain train --pool` instead; to split it within each node, give "
-            "a layout like parallel:dp_shard=8,replicate=diloco",
+            "  to split the model across nodes, use `geartrain train --pool` instead; to split it within each node, "
+            "give a layout like parallel:dp_shard=8,replicate=diloco",
             str(strategy),
             Option("join"),
         )
