@@ -43,9 +43,10 @@ def on_measured_pool(arguments: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         own["workers"] = min((default_num_workers("real", strategy=each) for each in strategies), default=launch.size)
     if launch.rank == 0:
         print_notes(f"geartrain: measured {cluster.summary}")
-        if out is not None and (arguments["resume"] or arguments["overwrite"] or not (out / GRID_FILE).exists()):
+        if out is not None and (arguments["overwrite"] or not (out / GRID_FILE).exists()):
             make_folder(out)
             write_files_atomically({out / CLUSTER_FILE: text.encode()})
+        if out is not None and (out / CLUSTER_FILE).exists():
             own["cluster"] = str(out / CLUSTER_FILE)  # by name, so that `--resume` needs no other flags
     with ExitStack() as stack:
         if out is not None:

@@ -323,7 +323,8 @@ class Machine:
         """Wait for an attempt of a fixed job, and run this machine's ranks until they or the attempt end."""
         assert job.offer.fixed is not None and job.ranks is not None, "it is a fixed job"
         kind = job.offer.fixed.kind
-        job.report_ranks(is_ready=True, workers=self._num_workers or default_num_ranks(_local_command(manifest), kind))
+        workers = self._num_workers or default_num_ranks(_local_command(manifest), is_program=kind == "program")
+        job.report_ranks(is_ready=True, workers=workers)
         self._report = MachineReport()
         last_exit = job.ranks.last_exit
         while (attempt := job.attempt) is None or (last_exit is not None and last_exit.attempt_id == attempt.id):

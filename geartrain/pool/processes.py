@@ -21,7 +21,6 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.protocol import random_id
-from geartrain.pool.fixed.messages import FixedKind
 from geartrain.pool.orphans import run_when_orphaned
 from geartrain.runtime.launch.launcher_env import make_torchrun_env
 
@@ -59,9 +58,9 @@ def default_num_workers(command: Sequence[str]) -> int:
     return 1
 
 
-def default_num_ranks(command: Sequence[str], kind: FixedKind) -> int:
+def default_num_ranks(command: Sequence[str], *, is_program: bool) -> int:
     """Return the number of a machine's ranks in a fixed job. `python -m geartrain train` may give it."""
-    if kind == "program":
+    if is_program:
         return default_num_workers(command)
     given = re.findall(r" --workers[ =]([1-9][0-9]*)\b", " ".join(command)) if "train" in command[:4] else []
     return int(given[-1]) if given else max(_count_gpus(), 1)

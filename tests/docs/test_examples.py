@@ -62,6 +62,7 @@ EXCEPTIONS = [
     ("train/elastic.md", "", "needs several nodes; test_elastic_page.py runs it"),
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
     ("train/fixed-jobs.md", "", "needs several machines; tests/pool/fixed/ runs such commands"),
+    ("research/compare.md", "geartrain compare --pool", "needs several machines; tests/pool/fixed/ runs it"),
     ("reference/security.md", "join_as_trainer.sh", "creates an account"),
     ("train/large-models.md", "geartrain train --pool", "needs three machines with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),

@@ -215,8 +215,8 @@ def compare(
     """
     given = given_parameters(context)
     if pool:
-        for name in sorted(given & {"workload", "search", "cluster", "engine", "compute", "jobs"}):
-            raise ConfigurationError(f"--pool trains a --task on your own machines; leave out --{name}")
+        if others := given & {"workload", "search", "cluster", "engine", "compute", "jobs"}:
+            raise ConfigurationError(f"--pool trains a --task on your own machines; leave out --{min(others)}")
         raise typer.Exit(run_own_command("compare", context.meta[ARGUMENTS_KEY], nodes))
     if nodes is not None:
         raise ConfigurationError("--nodes counts the machines of a pool; add --pool")

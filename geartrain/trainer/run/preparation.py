@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass, replace
 
 from geartrain.checkpoint.files import CheckpointMetadata
@@ -9,10 +11,11 @@ from geartrain.checkpoint.frozen import check_same_base, find_rebuilt_parameters
 from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.serialization import read_state
-from geartrain.common.errors import ConfigurationError, NeedsFixedJobError
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, NeedsFixedJobError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
 from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
+from geartrain.core.node_role import NodeRole
 from geartrain.core.recipe.description import describe_task
 from geartrain.core.results.forecast import Forecast
 from geartrain.core.results.run_result import RunCommand, RunSetup
@@ -22,6 +25,7 @@ from geartrain.core.task.large_model import initial_state_dict, should_load_lazi
 from geartrain.core.task.model_cache import cache_models, cached_meta_model
 from geartrain.core.trace.run_files import to_jsonable
 from geartrain.core.trace.step_times import WARMUP_STEPS
+from geartrain.pool.environment import is_started_by_pool
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.strategies.model_parallel.pipeline import Pipeline
@@ -88,12 +92,15 @@ def prepare(
 
     may_split_model = run.strategy.name == "auto" and run.workers > 1  # then `auto` checks the memory itself
     if not may_split_model:
-        _check_memory(run, options, task)
+        with _or_fixed_job(run, options, ConfigurationError):
+            _check_memory(run, options, task)
     elastic = _elastic_config(run.training_task(), options)  # without `lr_scale`, which nodes get with the state
-    resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
+    with _or_fixed_job(run, options, InsufficientMemoryError):
+        resolution = backend.resolve(task, startup.checkpoint, elastic, startup.disks)
     strategy = resolution.strategy
     if may_split_model and elastic is not None:  # there, it has only chosen the layout
-        _check_memory(unchecked_copy(run, strategy=strategy), options, task)
+        with _or_fixed_job(run, options, ConfigurationError):
+            _check_memory(unchecked_copy(run, strategy=strategy), options, task)
     if checkpoints is not None:
         checkpoints = replace(checkpoints, active_ranks=resolution.active_ranks, forecast=resolution.forecast)
     if startup.checkpoint and startup.resumes_own_state and startup.checkpoint.active_ranks != resolution.active_ranks:
@@ -163,17 +170,19 @@ def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
     return int(read_state(start.state_folder(0))["batches"].get("clients", 0))
 
 
-def _check_memory(run: BaseRun, options: RunOptions, task: Task) -> None:
-    """Raise `ConfigurationError` if this machine cannot hold the replicas of its workers."""
+@contextmanager
+def _or_fixed_job(run: BaseRun, options: RunOptions, kind: type[ConfigurationError]) -> Iterator[None]:
+    """Turn a lack of memory on a pool into the request for a fixed job, in which `auto` splits the model."""
     try:
-        _check_replicas_fit(run, options, task)
-    except ConfigurationError as error:
-        if run.strategy.name == "auto" and options.node_role.is_elastic:  # in a fixed job, it splits the model
+        yield
+    except kind as error:
+        if run.strategy.name == "auto" and options.node_role is NodeRole.MAIN and is_started_by_pool():
             raise NeedsFixedJobError(*error.args) from None
         raise
 
 
-def _check_replicas_fit(run: BaseRun, options: RunOptions, task: Task) -> None:
+def _check_memory(run: BaseRun, options: RunOptions, task: Task) -> None:
+    """Raise `ConfigurationError` if this machine cannot hold the replicas of its workers."""
     strategy = run.strategy
     workers = run.workers
     if run.engine != "real" or strategy.splits_model or task.kind is not None:

@@ -8,6 +8,7 @@ import torch
 import geartrain as gt
 from geartrain.checkpoint.final_model import read_final_weights
 from geartrain.reports.loader import read_run
+from geartrain.strategies import parse
 from tests.pool.machines import Machines
 
 pytestmark = [pytest.mark.extended, pytest.mark.multi, pytest.mark.timeout(600)]
@@ -42,7 +43,7 @@ def test_model_that_fits_on_no_machine_is_split_by_their_memory(tmp_path):
         run = machines.run("main", "train", "--pool", *flags, MEMORY="22000000")
     assert "each machine holds some of the layers" in run.output
     assert "failed" not in run.output
-    stages = gt.strategies.parse(read_run(project / "run").chosen)
+    stages = parse(read_run(project / "run").chosen)
     assert stages.name == "pipeline"
     assert int(stages.split_points) <= 5  # the layers of the main node
 
