@@ -11,6 +11,7 @@ from geartrain.cli.doctor.cluster_file import build_cluster, measure_workers
 from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import make_folder, write_files_atomically
+from geartrain.compare.compare import DEFAULT_STRATEGIES
 from geartrain.reports.loader import GRID_FILE
 from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.remote_folder import share_folder
@@ -39,8 +40,10 @@ def on_measured_pool(arguments: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
     own = {**arguments, "engine": "real", "cluster": cluster}
     if own.get("workers") is None:
-        strategies = parse_list(own["strategies"]) if own.get("strategies") else []
-        own["workers"] = min((default_num_workers("real", strategy=each) for each in strategies), default=launch.size)
+        if own.get("strategies") is None and launch.size == 2:  # a server would leave only one worker
+            own["strategies"] = "peer_to_peer,ddp"
+        strategies = parse_list(own.get("strategies") or ",".join(DEFAULT_STRATEGIES))
+        own["workers"] = min(default_num_workers("real", strategy=strategy) for strategy in strategies)
     if launch.rank == 0:
         print_notes(f"geartrain: measured {cluster.summary}")
         if out is not None and (arguments["overwrite"] or not (out / GRID_FILE).exists()):

@@ -200,7 +200,7 @@ class Launcher:
     async def _run_fixed_job(self, command: list[str], folder: Path) -> int:
         request = self._request
         kind: FixedKind = "training" if request.is_own_command else "program"
-        workers = request.num_workers or default_num_ranks(command, is_program=kind == "program")
+        workers = request.num_ranks or request.num_workers or default_num_ranks(command, is_program=kind == "program")
         main = JobMachine(id=random_id(), user=self._invite.user, name=self._invite.machine_name, workers=workers)
 
         async def offer(fixed: FixedOffer) -> None:

@@ -59,11 +59,8 @@ def default_num_workers(command: Sequence[str]) -> int:
 
 
 def default_num_ranks(command: Sequence[str], *, is_program: bool) -> int:
-    """Return the number of a machine's ranks in a fixed job. `python -m geartrain train` may give it."""
-    if is_program:
-        return default_num_workers(command)
-    given = re.findall(r" --workers[ =]([1-9][0-9]*)\b", " ".join(command)) if "train" in command[:4] else []
-    return int(given[-1]) if given else max(_count_gpus(), 1)
+    """Return the number of a machine's ranks in a fixed job."""
+    return default_num_workers(command) if is_program else max(_count_gpus(), 1)
 
 
 def _count_gpus() -> int:

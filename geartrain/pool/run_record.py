@@ -39,6 +39,7 @@ class RunRequest(BaseModel):
         variables: The names of the environment variables to send.
         num_workers: The processes on this machine. By default, one for each GPU.
         nodes: Makes it a fixed job on this many machines.
+        num_ranks: This machine's processes if the job is a fixed one, in place of `num_workers`.
     """
 
     command: list[str]
@@ -49,6 +50,7 @@ class RunRequest(BaseModel):
     num_workers: int | None = None
     min_nodes: int = 1
     nodes: int | None = None
+    num_ranks: int | None = None
 
     @property
     def is_own_command(self) -> bool:

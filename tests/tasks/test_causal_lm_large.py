@@ -257,7 +257,7 @@ def test_a_base_that_is_loaded_lazily_gives_the_same_recipe(monkeypatch, tmp_pat
 
 
 def test_a_pipeline_cannot_join_an_elastic_job():
-    with pytest.raises(ConfigurationError, match="torchrun"):
+    with pytest.raises(ConfigurationError, match="train --pool"):
         check_can_join(gt.Pipeline(), get_task("digits"), 1)
 
 

@@ -122,14 +122,20 @@ def run(
     raise typer.Exit(_launch(request, resume=resume))
 
 
-def run_own_command(name: str, arguments: list[str], nodes: int | None) -> int:
+def run_own_command(name: str, arguments: list[str], nodes: int | None, num_ranks: int | None = None) -> int:
     """Run `geartrain train` or `geartrain compare` with these arguments on the pool, and return its exit code."""
     from geartrain.pool.run_record import RunRequest
 
     # The options of a config file are among the arguments.
     own = [argument for argument in _without_flags(arguments, ("--config", "--nodes")) if argument != "--pool"]
     min_nodes = 2 if name == "compare" else 1
-    request = RunRequest(command=["geartrain", name, *own], include=_model_files(own), nodes=nodes, min_nodes=min_nodes)
+    request = RunRequest(
+        command=["geartrain", name, *own],
+        include=_model_files(own),
+        nodes=nodes,
+        min_nodes=min_nodes,
+        num_ranks=num_ranks,
+    )
     return _launch(request, resume=False)
 
 

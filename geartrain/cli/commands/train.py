@@ -105,7 +105,9 @@ def train(
     if pool:
         if options["join"] is not None or options["main"] is not None:
             raise ConfigurationError("--pool makes this machine the main node of its pool; leave out --join and --main")
-        raise typer.Exit(run_own_command("train", context.meta[ARGUMENTS_KEY], nodes))
+        if options["workers"] is not None and options["workers"] < 1:
+            raise ConfigurationError(f"--workers {options['workers']}: a run needs at least 1 worker")
+        raise typer.Exit(run_own_command("train", context.meta[ARGUMENTS_KEY], nodes, options["workers"]))
     if nodes is not None:
         raise ConfigurationError("--nodes counts the machines of a pool; add --pool")
     import_at_startup("geartrain.trainer.train")

@@ -6,8 +6,7 @@ import atexit
 import os
 from functools import cache
 
-import torch.distributed as dist
-
+from geartrain.common.torch_compat import Store
 from geartrain.network.channel import MAIN_PREFIX, Channel, owned_address
 from geartrain.network.client import Client
 from geartrain.network.invite import Invite
@@ -33,7 +32,7 @@ class PoolRank:
         self._pid = os.getpid()
         self._channels: list[Channel] = []
         channel = self.channel("store")
-        self.store: dist.Store = serve_store(channel) if rank == 0 else RemoteStore(channel)
+        self.store: Store = serve_store(channel) if rank == 0 else RemoteStore(channel)
 
     def _address(self, rank: int) -> str:
         """The server lets only invites with `--launch` send from a main node's address, and a program needs that."""

@@ -10,13 +10,13 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Literal
+from typing import Any, Literal
 
 import torch.distributed as dist
 from pydantic import Field, NonNegativeInt
 
 from geartrain.common.job_record import Message
-from geartrain.common.torch_compat import make_local_store
+from geartrain.common.torch_compat import Store, make_local_store
 from geartrain.network.channel import Channel
 from geartrain.runtime.launch.owned_keys import may_write_key
 
@@ -43,16 +43,16 @@ class _StoreAnswer(Message):
     error: str | None = None
 
 
-def serve_store(channel: Channel) -> dist.Store:
+def serve_store(channel: Channel) -> Store:
     """Return a new store, and answer the other ranks' calls of it until the channel closes. Call on rank 0."""
-    store: dist.Store = make_local_store()
+    store: Store = make_local_store()
     store.set_timeout(_DEFAULT_TIMEOUT)
     for peer in range(1, channel.size):
         threading.Thread(target=_serve_rank, args=(store, channel, peer), name="store", daemon=True).start()
     return store
 
 
-def _serve_rank(store: dist.Store, channel: Channel, peer: int) -> None:
+def _serve_rank(store: Store, channel: Channel, peer: int) -> None:
     slots = threading.Semaphore(_MAX_OPEN_CALLS)
 
     def answer(call: _StoreCall, values: bytes) -> None:
@@ -79,7 +79,8 @@ def _serve_rank(store: dist.Store, channel: Channel, peer: int) -> None:
                 answer(call, values)
 
 
-def _execute(store: dist.Store, call: _StoreCall, values: bytes, rank: int) -> bytes | int:
+def _execute(store: Any, call: _StoreCall, values: bytes, rank: int) -> Any:
+    """Return the call's bytes or number."""
     if call.method in ("get", "wait"):
         store.wait(call.keys, timedelta(seconds=call.seconds))
     if call.method == "wait":
@@ -98,12 +99,12 @@ def _execute(store: dist.Store, call: _StoreCall, values: bytes, rank: int) -> b
     if call.method == "delete_key":
         return int(store.delete_key(key))
     if call.method == "compare_set":
-        return store.compare_set(key, values[: call.split], values[call.split :])  # type: ignore[arg-type]
-    store.set(key, values)  # type: ignore[arg-type]
+        return store.compare_set(key, values[: call.split], values[call.split :])
+    store.set(key, values)
     return 0
 
 
-class RemoteStore(dist.Store):
+class RemoteStore(Store):
     """The store as another rank sees it. Any thread may call it, also while others wait.
 
     Keep a reference to it: a `PrefixStore` keeps only its C++ half alive.

@@ -57,20 +57,16 @@ def test_comparison_has_measurements_and_predictions_and_resumes(tmp_path):
         out = machines.folder("main") / "runs"
         flags = ["--task=digits", "--steps=6", "--checkpoint-every=3", "--keep-models", "--out=runs"]
         run = machines.run("main", "compare", "--pool", *flags)
-        assert "measured 2 device(s) on 2 node(s)" in run.output
+        assert "measured 2 devices on 2 nodes" in run.output
         results = [read_run(path.parent) for path in sorted(out.glob("*/run.json"))]
-        assert [result.setup.strategy.partition(":")[0] for result in results] == [
-            "ddp",
-            "parameter_server",
-            "peer_to_peer",
-        ]
+        assert [result.setup.strategy for result in results] == ["ddp", "peer_to_peer"]
         for result in results:
             assert (result.setup.engine, result.setup.cluster, result.setup.workers) == ("real", "pool", 2)
             assert result.timing.step_time > 0
             assert result.timing.analytical_step_time > 0
-        assert len(list(out.glob("*/model"))) == 3
+        assert len(list(out.glob("*/model"))) == 2
         assert (out / "report.html").exists()
 
         machines.run("main", "compare", "--pool", "--resume", "runs", "--steps=9")
         assert {read_run(path.parent).resumed_from for path in out.glob("*/run.json")} == {6}
-        assert len(json.loads((out / "compare.json").read_text())) == 3
+        assert len(json.loads((out / "compare.json").read_text())) == 2

@@ -22,11 +22,13 @@ PROGRAM = "tests.pool.fixed.each_strategy"
 # Starts the program as `geartrain train` is started, so that one set of processes serves all strategies.
 LAUNCHER = f"""
 import sys
-from geartrain.cli.commands.run import _launch
+from geartrain.cli.commands import run
 from geartrain.pool.run_record import RunRequest
+from geartrain.pool.shipment import Shipment
 RunRequest.is_own_command = True
+run._prepare = lambda request, resume: (request.command, Shipment(request, request.command))
 request = RunRequest(command=["python", "-m", {PROGRAM!r}, *sys.argv[1:]], nodes=3, variables=["PYTHONPATH"])
-sys.exit(_launch(request, resume=False))
+sys.exit(run._launch(request, resume=False))
 """
 
 FAMILIES = ["powersgd", "diloco", "dpsgd", "parameter_server", "async_sgd", "gear", "fsdp", "pipeline", "switchml"]
