@@ -85,6 +85,7 @@ FLAGS = {
         "--include",
         "--json",
         "--min-nodes",
+        "--nodes",
         "--resume",
         "--strategy",
         "--workers",
