@@ -25,7 +25,6 @@ from geartrain.attach.data.work_split import (
 from geartrain.attach.progress import PastShare, StepWork
 from geartrain.attach.steps import EPOCHS_KEY, StepDriver
 from geartrain.common.errors import RunError, StrategyError
-from geartrain.common.sharing import Weighting
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
 
 _MAX_EMPTY_PASSES = 10_000
@@ -339,7 +338,7 @@ class ShardedLoader:
         )
         factors = gradient_factors(microbatches, None if self._progress.plan.is_under_library else len(samples.batches))
         verifier = self._driver.provider.verifier
-        is_found_summed = verifier is not None and verifier.weighting is Weighting.SUM and not is_trial
+        is_found_summed = verifier is not None and verifier.is_loss_summed and not is_trial
         if (self._is_loss_summed or is_found_summed) and not work.is_whole:
             factors = self._factors_for_sums(factors, samples, microbatches)
         step = LoadedStep(

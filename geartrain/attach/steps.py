@@ -22,7 +22,6 @@ from geartrain.attach.data.work_split import BatchShare, WorkPlan
 from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
-from geartrain.attach.row_data import RowData
 from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.core.optim.optimizer_wrapper import num_optimizer_steps
@@ -31,6 +30,7 @@ from geartrain.pool.environment import script_seed
 
 if TYPE_CHECKING:
     from geartrain.attach.guards.loss_guard import LossGuard
+    from geartrain.attach.row_data import RowData
     from geartrain.attach.verification.loop_data import LoopData
     from geartrain.attach.verification.verifier import Verifier
 
@@ -158,7 +158,6 @@ class StepDriver(LoopObserver):
     Attributes:
         observer: Writes the job's own checkpoints, if it has any.
         has_started: Whether the first step has been prepared.
-        row_data: This worker's positions in the global batch, during `steps`.
     """
 
     def __init__(self, progress: Progress, provider: StepProvider, strategy: Strategy) -> None:
@@ -170,7 +169,6 @@ class StepDriver(LoopObserver):
         self.ctx = progress.workers.ctx
         self.observer = StepObserver()
         self.has_started = False
-        self.row_data = RowData(progress)
         self._stop_loading: Callable[[], None] = lambda: None
         self._num_skipped_batches = 0
 
@@ -371,6 +369,13 @@ class StepDriver(LoopObserver):
         """Return the share that the step `steps_ahead` after the open one will have, as far as that is known."""
         assert self.progress.open_step is not None, "a step is open"
         return self.provider.planned_share(self.progress.open_step, steps_ahead)
+
+    @cached_property
+    def row_data(self) -> RowData:
+        """This worker's positions in the global batch, during `steps`."""
+        from geartrain.attach.row_data import RowData  # most loops have a loader
+
+        return RowData(self.progress)
 
     def steps(self, count: int, *, assigns_rows: bool) -> Iterator[int]:
         """Implement `AttachedJob.steps`."""

@@ -99,6 +99,11 @@ class Verifier(LoopObserver):
         """That of the parts of the open step."""
         return Weighting.SAMPLES if self._node.record is None else self._node.record.sharing.weighting
 
+    @property
+    def is_loss_summed(self) -> bool:
+        """Whether the split test has found that the parts add up."""
+        return self.weighting is Weighting.SUM
+
     # --- the first test ---
 
     def run_first_test(self, data: LoopData[_Item]) -> Iterator[_Item]:
@@ -329,7 +334,7 @@ class Verifier(LoopObserver):
             item = data.item(share, batches, parts, loaded)
             outcome = yield from self._run_extra_step(item, Conditions.PORTABLE, seed)
             outcomes.append((sum(each.num_counted for each in parts), outcome))
-        is_sum = self.weighting is Weighting.SUM or self._progress.plan.loss_reduction == "sum"
+        is_sum = self.is_loss_summed or self._progress.plan.loss_reduction == "sum"
         return combine_parts(outcomes, by_denominator=self.weighting is Weighting.DENOMINATOR, has_summed_loss=is_sum)
 
     def _repeats_split_test(self, data: LoopData[Any]) -> bool:

@@ -16,7 +16,6 @@ from geartrain.core.control_plane import ControlPlane, CoordinationLog, Coordina
 from geartrain.core.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.runtime.launch.log_spill import LogSpill
-from geartrain.runtime.launch.messages import decode_message, encode_message
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
 
 _NO_TIMEOUT = timedelta(days=365)
@@ -124,6 +123,8 @@ class RealControlPlane(ControlPlane):
         return log
 
     def send_value(self, key: str, value: Any) -> None:
+        from geartrain.runtime.launch.messages import encode_message  # few strategies send values
+
         data = encode_message(value)
         starts = range(0, len(data), _MAX_VALUE_BYTES)
         for index, start in enumerate(starts):
@@ -131,6 +132,8 @@ class RealControlPlane(ControlPlane):
         self._value_store.set(key, str(len(starts)))
 
     def receive_value(self, key: str) -> Any:
+        from geartrain.runtime.launch.messages import decode_message
+
         store = self._value_store
         with self._recorder.record_blocked_time(key):
             store.wait([key], _NO_TIMEOUT)

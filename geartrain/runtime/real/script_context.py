@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -27,8 +27,10 @@ from geartrain.runtime.launch.launcher_env import detect_launcher
 from geartrain.runtime.launch.loopback import default_to_loopback
 from geartrain.runtime.launch.node_discovery import configure_network_interfaces, local_node_info, rendezvous_processes
 from geartrain.runtime.launch.rank_log_recorder import RankLogRecorder
-from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 from geartrain.runtime.real.context import RankConfig, RealContext
+
+if TYPE_CHECKING:
+    from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor
 
 logger = logging.getLogger(__name__)
 
@@ -101,6 +103,8 @@ def _watch_heartbeats(ctx: RealContext) -> None:
     env = detect_launcher()
     if env is None or ctx.world_size == 1 or (env.rank, env.size) != (ctx.rank, ctx.world_size):
         return
+    from geartrain.runtime.launch.watchdog.liveness import LivenessMonitor  # a single process never needs it
+
     # torchrun may keep its store across restarts, and with it the verdict on an earlier attempt.
     attempt = torch.tensor([secrets.randbits(63)], device=ctx.device)
     dist.broadcast(attempt, group=ctx.workers, group_src=0)
