@@ -19,8 +19,6 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 
-import numpy as np
-
 from geartrain.common.progress import note_progress
 from geartrain.network.chunks import (
     BLOCK_BYTES,
@@ -115,6 +113,8 @@ class _IncomingMessage:
             self.missing_blocks = 0
             return
         if not self._has_block:
+            import numpy as np  # `geartrain status` does not need it
+
             self.data = np.empty(size, dtype=np.uint8).data
             self.missing_blocks = math.ceil(size / BLOCK_BYTES)
             self._has_block = bytearray(self.missing_blocks)

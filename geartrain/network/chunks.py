@@ -46,6 +46,7 @@ _CHUNK_SECONDS = 0.02  # a message is not cut into chunks that take less time th
 _TIMED_BYTES = 2**18  # the time of a shorter message is mostly latency
 _RATE_SECONDS = 4.0  # older measurements fade
 _PROBE_SECONDS = 0.5
+_FIRST_PROBE_SECONDS = 0.1  # a worker's first frames are often lost, because it or its peer is still connecting
 _PEERS_PER_INTERVAL = 3
 _STALL_SECONDS = 10.0
 
@@ -165,6 +166,7 @@ class _SendLane:
 
     Attributes:
         silent_since: The time of the last reply, or of the first chunk after an idle period.
+        probe_seconds: The silence after which it gets its next probe. It doubles up to `_PROBE_SECONDS`.
         is_stalled: Whether it has been silent for so long that it only gets probes.
     """
 
@@ -172,6 +174,7 @@ class _SendLane:
     bytes_in_flight: int = 0
     silent_since: float = 0.0
     probe_time: float = 0.0
+    probe_seconds: float = _FIRST_PROBE_SECONDS
     is_stalled: bool = False
 
 
@@ -290,7 +293,6 @@ class ChunkSender:
             num_peers: The number of peers to which this worker is sending.
         """
         self._max_window = MAX_BYTES_IN_FLIGHT // num_peers
-        probe_seconds = spread_interval(_PROBE_SECONDS, num_peers)
         for index, lane in enumerate(self._lanes):
             if lane.chunks and now - lane.silent_since > _STALL_SECONDS:
                 # One side may be unable to open this connection, while its others work.
@@ -298,8 +300,10 @@ class ChunkSender:
                 self._window = _MIN_WINDOW_BYTES
                 while lane.chunks:
                     self._repeat(self._pop_chunk(lane))
+            probe_seconds = spread_interval(lane.probe_seconds, num_peers)
             if (lane.chunks or lane.is_stalled) and now - max(lane.silent_since, lane.probe_time) > probe_seconds:
                 lane.probe_time = now
+                lane.probe_seconds = min(2 * lane.probe_seconds, _PROBE_SECONDS)
                 probe = ChunkHeader(FrameKind.PROBE, index, self._sender, serial=self._next_serial())
                 self._send(index, probe, b"")
         deferred = self._deferred

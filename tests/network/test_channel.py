@@ -110,6 +110,24 @@ def test_a_transfer_avoids_a_dead_lane_and_resumes_right_after_an_outage():
     assert bytes(received.result(0)) == data
 
 
+def test_a_first_message_that_leaves_before_the_connection_is_open_is_soon_repeated():
+    network = Network(loss=1.0)
+    a, b = network.open()
+    a.send(1, 0, b"first")
+    network.loss = 0.0
+    received = b.receive(0, 0, 5)
+    network.run(0.35)
+    assert received.result(0) == b"first"
+
+
+def test_only_a_member_can_abort_a_channel():
+    network = Network()
+    _, b = network.open()
+    for sender, error in (("c", None), ("a", "stop")):
+        network.b.handle(ChunkHeader(FrameKind.ABORTED, 0, wire_id(sender), wire_id("round")).pack(b"stop"))
+        assert b.error == error
+
+
 def test_a_slow_member_gets_what_was_sent_before_the_sender_closed():
     network = Network(loss=0.5)
     a = network.a.open("round", ["a", "b"])
