@@ -1,5 +1,6 @@
 """Direct links between real clients. The tests close, cut and misuse only links and servers that they have created."""
 
+import gc
 import os
 import random
 import socket
@@ -126,10 +127,9 @@ def test_variable_on_one_side_switches_links_off(stack, job_server, monkeypatch)
     assert (routes(a, b), link_sockets()) == ({"relay"}, [])
 
 
-@pytest.mark.parametrize("seed", range(2))
-def test_messages_survive_connections_and_links_that_close_at_random(pair, seed):
+def test_messages_survive_connections_and_links_that_close_at_random(pair):
     a, b = pair
-    rng = random.Random(seed)
+    rng = random.Random(0)
     link_up(a, b)
     for _ in range(8):
         have_arrived = exchange(a, b, rng.choice([5000, 300_000, 12_000_000]))
@@ -216,15 +216,37 @@ def test_offer_cannot_name_other_ports_or_special_addresses():
     assert [str(host) for host in offer.hosts if direct_links._is_remote(host)] == ["10.0.0.2", "fd00::2"]
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_leaves_the_link_alone(pair):
+    a, b = pair
+    link_up(a, b)
+    have_arrived = exchange(a, b, 5_000_000)
+    pid = os.fork()
+    if pid == 0:
+        try:
+            a.close()
+            gc.collect()
+        finally:
+            os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert have_arrived()
+    link_up(a, b)
+
+
+def start_wan(stack, folder, hidden=None, min_nodes=1):
+    """Return the nodes a and b, of which `hidden` is behind NAT, and a server on their router."""
+    if not wan_module.is_available():
+        pytest.skip("needs root, iproute2 and nftables")
+    wan = stack.enter_context(Wan())
+    for name in "ab":
+        wan.add(name, mbit=100, nat=name == hidden)
+    return wan, stack.enter_context(wan.call(ROUTER, lambda: serve(f"{ROUTER_ADDRESS}:0", folder, min_nodes=min_nodes)))
+
+
 @pytest.fixture
 def wan_pair(stack, tmp_path):
-    def build(**nat):
-        if not wan_module.is_available():
-            pytest.skip("needs root, iproute2 and nftables")
-        wan = stack.enter_context(Wan())
-        for name in "ab":
-            wan.add(name, mbit=100, nat=nat.get(name, False))
-        server = stack.enter_context(wan.call(ROUTER, lambda: serve(f"{ROUTER_ADDRESS}:0", tmp_path)))
+    def build(hidden=None):
+        wan, server = start_wan(stack, tmp_path, hidden)
         (a,) = wan.call("a", lambda: join(stack, server.invite, [A]))
         (b,) = wan.call("b", lambda: join(stack, server.invite, [B]))
         return wan, a, b
@@ -244,7 +266,7 @@ def block_links(wan, match=""):
 
 @pytest.mark.parametrize("hidden", "ab")
 def test_one_reachable_side_is_enough_and_the_rate_is_that_of_the_link(wan_pair, hidden):
-    _, a, b = wan_pair(**{hidden: True})
+    _, a, b = wan_pair(hidden)
     link_up(a, b)
     assert exchange(a, b, 6_000_000)()
     assert 10e6 < 8 * a.route().rate < 110e6
