@@ -222,6 +222,8 @@ BENCHMARKS = (
         timed=True,
         needs=f"{NAMESPACES}, and nats-server",
     ),
+    Benchmark("link-cost", "speed.link_cost:cpu_seconds", 0.5, "CPU time per GB on each route", needs="nats-server"),
+    Benchmark("long-job", "faults.long_job:resources", 17, "what grows in 10,000 rounds", needs="nats-server"),
     Benchmark("replica-drift", "faults.replica_drift:distances", 0.2, "how far healthy replicas drift apart"),
     Benchmark("audit-limits", "faults.audit_limits:limits", 2, "how far honest and faulty nodes differ in an audit"),
     Benchmark("bandwidth-figure", "figures.bandwidth:picture", 1, "the time to a target against bandwidth"),
