@@ -72,6 +72,7 @@ class FileSelection:
         held_back: Why a file or a whole folder is not sent, by its name.
         secrets: The names of the files that were left out because they look like secrets.
         unsent: The paths that the arguments name, but that hold outputs or are folders outside `folder`.
+        outside_outputs: The output paths among the arguments that lead out of `folder`, perhaps through a link.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class FileSelection:
         self.held_back: dict[str, str] = {}
         self.secrets: set[str] = set()
         self.unsent: set[str] = set()
+        self.outside_outputs: set[str] = set()
         self._time_ns = time.time_ns()
         self._folder = folder
         self._exclude = [os.path.normpath(pattern) for pattern in exclude]
@@ -203,6 +205,8 @@ class FileSelection:
             return word
         if name is None and os.path.isfile(path) and not os.access(path, os.X_OK):
             name = self._name_outside(path)  # a program or a folder from elsewhere is the other machine's own
+        if _OUTPUT_OPTION.fullmatch(option) and not Path(os.path.realpath(path)).is_relative_to(self._folder.resolve()):
+            self.outside_outputs.add(word)
         is_output = _names_output(option, path) and path.is_relative_to(self._folder)
         if name is not None and os.path.isfile(path):
             if is_output and self._git.ignores(name):

@@ -164,7 +164,10 @@ def _prepare(request: RunRequest, *, resume: bool) -> tuple[list[str], Shipment]
     _check_command(request)
     if request.nodes is not None and not request.is_own_command:
         _check_program(request)
-        return request.command, ProgramShipment(request, request.command)
+        shipment = ProgramShipment(request, request.command)
+        for path in sorted(shipment.selection.outside_outputs):
+            _say(f"{path} is outside this folder, so it is not mirrored, and other ranks cannot load a model from it")
+        return request.command, shipment
     command = request.command
     node_command = request.command
     if request.is_own_command:

@@ -48,7 +48,7 @@ class _Tag(IntEnum):
     REQUEST = 3  # asks the first rank of the same machine to push
 
 
-class _Answer(Message):
+class _PushAnswer(Message):
     wanted: tuple[int, ...] = ()
 
 
@@ -145,9 +145,9 @@ class Mirror:
                     self._result(in_flight.popleft(), rank)
         self._read_answer(rank)
 
-    def _read_answer(self, rank: int) -> _Answer:
+    def _read_answer(self, rank: int) -> _PushAnswer:
         data = self._result(self._channel.receive(rank, _Tag.ANSWER, _MAX_LIST_BYTES), rank)
-        return _Answer.model_validate_json(bytes(data))
+        return _PushAnswer.model_validate_json(bytes(data))
 
     def _result(self, future: Future[_Result], rank: int) -> _Result:
         wait([future, self._gone[rank]], return_when=FIRST_COMPLETED)
@@ -170,7 +170,7 @@ class Mirror:
     def _answer_request(self, rank: int) -> None:
         self._channel.receive(rank, _Tag.REQUEST, 0).result()
         self.push_to_all()
-        self._channel.send(rank, _Tag.ANSWER, _Answer().encode())
+        self._channel.send(rank, _Tag.ANSWER, _PushAnswer().encode())
 
     def _receive_push(self, rank: int) -> None:
         folder, writer = self._folder, self._channel.nodes[rank]
@@ -178,7 +178,7 @@ class Mirror:
         changes = _CHANGES.validate_json(bytes(self._channel.receive(rank, _Tag.OFFER, _MAX_LIST_BYTES).result()))
         with self._folder_lock:
             wanted = tuple(index for index, change in enumerate(changes) if folder.consider(change, writer))
-        self._channel.send(rank, _Tag.ANSWER, _Answer(wanted=wanted).encode())
+        self._channel.send(rank, _Tag.ANSWER, _PushAnswer(wanted=wanted).encode())
         for index in wanted:
             with ExitStack() as cleanup:
                 descriptor, name = tempfile.mkstemp(prefix=PARTIAL_PREFIX, dir=folder.root)
@@ -189,7 +189,7 @@ class Mirror:
         if wanted:
             with self._folder_lock:
                 folder.save_list()
-            self._channel.send(rank, _Tag.ANSWER, _Answer().encode())
+            self._channel.send(rank, _Tag.ANSWER, _PushAnswer().encode())
 
     def _receive_content(self, rank: int, descriptor: int, size: int) -> bool:
         """Return whether the file is complete. If not, it has changed, and will be offered again."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import atexit
+import gc
+import io
 import logging
 import os
 import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,6 +26,7 @@ from geartrain.common.torch_compat.process_groups import CollectiveCall, Forward
 from geartrain.common.torch_compat.replaced_backends import replaced_backends
 from geartrain.network.group import ChannelGroup
 from geartrain.network.mailbox import Mailbox
+from geartrain.pool.environment import SEED_VARIABLE
 from geartrain.pool.fixed.rank import PoolRank, pool_rank
 from geartrain.pool.programs.folder import MirroredFolder
 from geartrain.pool.programs.mirror import Mirror
@@ -98,6 +101,7 @@ class ProgramRank:
         timeout = None if error is None else _SECONDS_AFTER_ERROR
         if error is not None:
             self._mailbox.channel.abort(f"rank {rank} has failed with {type(error).__name__}")
+        _flush_open_files()
         while not self._mailbox.is_delivered():
             time.sleep(_POLL_SECONDS)
         for peer in self._peers:
@@ -136,10 +140,24 @@ class ProgramRank:
         return own.store, own.rank, own.size
 
 
+def _flush_open_files() -> None:
+    """Python writes out the files that a program has left open only after its last handler has run."""
+    for value in gc.get_objects():
+        if type(value) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with suppress(OSError, ValueError, RuntimeError):
+                value.flush()
+
+
 @cache
 def _join() -> ProgramRank:
-    if JOINED_VARIABLE in os.environ:
-        raise ConfigurationError("a rank's child process cannot call init_process_group on a pool")
+    folder_of_start = Path(os.environ[SEED_VARIABLE].partition(":")[2])
+    try:
+        (folder_of_start / f"joined-{os.environ['RANK']}").touch(exist_ok=False)
+    except FileExistsError:
+        raise ConfigurationError(
+            "on a pool, only one process of each rank can call init_process_group, and another one has\n"
+            "  start each program with its own `geartrain run --nodes`, and let that create the ranks"
+        ) from None
     os.environ[JOINED_VARIABLE] = "1"
     log_beside_script()
     start_ns, _, root = os.environ[START_VARIABLE].partition(":")
@@ -152,7 +170,6 @@ def _join() -> ProgramRank:
 
     def leave() -> None:
         if not rank.leave(getattr(sys, "last_value", None)):  # Python sets it for an exception that nobody has caught
-            sys.stdout.flush()
             exit_at_once(1)
 
     atexit.register(leave)

@@ -51,4 +51,5 @@ for step in range(first_step, options.steps):
     dist.barrier()
 dist.destroy_process_group()
 report = {"folder": os.getcwd(), "files": sorted(os.listdir()), "random": random.random()}
-Path(f"report-{rank}.json").write_text(json.dumps(report))
+left_open = Path(f"report-{rank}.json").open("w")  # noqa: SIM115
+json.dump(report, left_open)

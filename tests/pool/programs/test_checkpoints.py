@@ -72,6 +72,12 @@ def test_checkpoints_keep_their_times(write, tmp_path):
     ]
 
 
+def test_an_output_folder_that_cannot_be_mirrored_is_named(write, tmp_path, capsys):
+    os.symlink(tmp_path, "scratch")
+    run(["train.py", "--output_dir", "scratch/a", "--save-dir=../b", "--log-dir", "logs"], nodes=2, dry_run=True)
+    assert [line.split()[1] for line in capsys.readouterr().err.splitlines()] == ["../b", "scratch/a"]
+
+
 def test_too_many_checkpoints_are_refused_unless_they_are_included(write, monkeypatch):
     monkeypatch.setattr(shipment_module, "MAX_CHECKPOINT_BYTES", 10)
     write("runs/first.pt")
