@@ -60,6 +60,7 @@ nav:
       - train/tasks.md
       - train/clusters.md
       - train/fixed-jobs.md
+      - train/torchrun-programs.md
       - train/large-models.md
       - train/model-parallelism.md
       - train/item-encoders.md

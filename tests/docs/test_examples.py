@@ -63,6 +63,7 @@ EXCEPTIONS = [
     ("train/operations.md", "", "needs Docker and systemd; test_elastic_page.py runs its commands without them"),
     ("train/fixed-jobs.md", "", "needs several machines; tests/pool/fixed/ runs such commands"),
     ("research/compare.md", "geartrain compare --pool", "needs several machines; tests/pool/fixed/ runs it"),
+    ("train/torchrun-programs.md", "", "needs several machines; tests/pool/programs/ runs such commands"),
     ("reference/security.md", "join_as_trainer.sh", "creates an account"),
     ("train/large-models.md", "geartrain train --pool", "needs three machines with GPUs, and downloads a model"),
     ("train/clusters.md", "slow_link.sh", "tests/trainer/run/test_slow_link.py runs it, and counts its bytes"),
