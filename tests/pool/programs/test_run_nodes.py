@@ -72,6 +72,13 @@ def test_a_script_without_a_group_is_stopped(pool, project):
     assert not (project / "trained").exists()
 
 
+def test_a_second_program_in_one_command_is_refused(pool, project):
+    (project / "group.py").write_text("import torch\ntorch.distributed.init_process_group('gloo')")
+    twice = f"{sys.executable} group.py && {sys.executable} group.py"
+    command = pool.run("main", "run", "--nodes", 1, "sh", "-c", twice, code=1)
+    assert "only one process of each rank can call init_process_group" in command.output
+
+
 def test_a_machine_without_launch_is_left_out(pool, project):
     command = pool.start("main", "run", "--nodes", 3, "train.py").wait_for("waiting for 1 more machine")
     command.process.terminate()
