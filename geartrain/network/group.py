@@ -230,7 +230,7 @@ class _LoggedWork(ChannelWork):
         if kind in ("send", "recv"):
             kind, outputs = "transfer", ()
         size = sum(tensor.numel() * tensor.element_size() for tensor in outputs)
-        op = self._op = CommOp(key, kind, 0, 0, recorder.now(), recorder.task_name, (rank,), size)
+        op = self.op = CommOp(key, kind, 0, 0, recorder.now(), recorder.task_name, (rank,), size)
         self._recorder = recorder
         self.done.add_done_callback(lambda _: setattr(op, "done", recorder.now()))
         if recorder.recording:
@@ -238,10 +238,10 @@ class _LoggedWork(ChannelWork):
             recorder.log.ops.append(op)
 
     def on_send(self, size: int) -> None:
-        self._op.nbytes += size
-        self._op.messages += 1
+        self.op.nbytes += size
+        self.op.messages += 1
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        with self._recorder.record_blocked_time(self._op.kind, self._op.key):
+        with self._recorder.record_blocked_time(self.op.kind, self.op.key):
             self.done.result()
         return super().wait()

@@ -2,7 +2,7 @@
 
 import queue
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
@@ -102,6 +102,7 @@ def hold_messages(monkeypatch, batch_sizes):
                 batch_sizes.pop(0)
                 while held:
                     send(*held.pop(0))
+        return Future()
 
     monkeypatch.setattr(Channel, "send", hold)
 
