@@ -7,6 +7,7 @@ without knowing each other, that of the first machine wins, so all machines end 
 from __future__ import annotations
 
 import hashlib
+import io
 import logging
 import os
 import shutil
@@ -17,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import Literal
 
 from pydantic import NonNegativeInt
 
@@ -276,7 +277,7 @@ class MirroredFolder:
         os.utime(path, ns=(change.modified_ns, change.modified_ns))
 
 
-def open_without_link(path: Path) -> BinaryIO:
+def open_without_link(path: Path) -> io.BufferedReader:
     """Open a file for reading. Raises `OSError` if it has become a link since it was listed."""
     return open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW))
 

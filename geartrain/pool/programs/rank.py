@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import FIRST_COMPLETED, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -22,7 +22,7 @@ import torch.distributed as dist
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.logs import log_beside_script
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs
-from geartrain.common.torch_compat.process_groups import CollectiveCall, ForwardCollectiveFn
+from geartrain.common.torch_compat.process_groups import CollectiveCall, ForwardCollectiveFn, Store
 from geartrain.common.torch_compat.replaced_backends import replaced_backends
 from geartrain.network.group import ChannelGroup
 from geartrain.network.mailbox import Mailbox
@@ -118,7 +118,8 @@ class ProgramRank:
             wait(self._gone.values(), timeout)
         sends = {peer: self._exits.send(peer, _GONE_TAG, b"") for peer in self._peers}
         for peer, send in sends.items():
-            wait([send, self._gone[peer]], timeout, FIRST_COMPLETED)
+            either: list[Future[Any]] = [send, self._gone[peer]]
+            wait(either, timeout, FIRST_COMPLETED)
         self._mirror.close()
         self._mailbox.close()
         self._connection.close()
@@ -130,7 +131,7 @@ class ProgramRank:
     def _create_group(self, arguments: ProcessGroupArgs) -> dist.ProcessGroup:
         return ProgramGroup(self._mailbox, self._mirror, arguments)
 
-    def _meet(self, rank: int, world_size: int) -> tuple[dist.Store, int, int]:
+    def _meet(self, rank: int, world_size: int) -> tuple[Store, int, int]:
         own = self._connection
         if rank not in (-1, own.rank) or world_size not in (-1, own.size):
             raise ConfigurationError(
