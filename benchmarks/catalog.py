@@ -174,6 +174,14 @@ BENCHMARKS = (
         timed=True,
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
     ),
+    Benchmark(
+        "link-speeds",
+        "speed.headline.link_speeds:step_times",
+        35,
+        "`run` against one node and tuned DDP, from 150 Mbit/s to 10 Gbit/s",
+        timed=True,
+        needs=f"{NAMESPACES}, and nats-server",
+    ),
     Benchmark("speed-preflight", "speed.preflight:cost", 1, "the preflight check", timed=True),
     Benchmark("speed-train", "speed.training:overhead", 4, "gt.train against torchrun scripts", timed=True),
     Benchmark(
