@@ -15,7 +15,7 @@ from geartrain.auto.codec_rates import time_codecs
 from geartrain.auto.limits import can_look_ahead
 from geartrain.auto.review import JobReview, Limits
 from geartrain.auto.switch import SwitchingHooks
-from geartrain.auto.table import CodecRates, Gradients, Row
+from geartrain.auto.table import CodecRates, Gradients, TableRow
 from geartrain.common.job_record import Advice, ExchangeChange, JobRecord
 from geartrain.common.torch_compat.introspection import tensor_version
 from geartrain.core.adaptation import StrategyChange
@@ -171,7 +171,7 @@ class AdaptiveHooks(SwitchingHooks):
         """Record and log a change in what the replicas send. A single one sends nothing, and so is exact."""
         is_alone = len(record.members) == 1 and record.main.shards.count(0) == 1
         strategy = self._in_layout(rule.EXACT) if is_alone else self.strategy
-        if not is_alone and Row.of(self.exchange).bits == 4 and not self._has_warned and self._rank == 0:
+        if not is_alone and TableRow.of(self.exchange).bits == 4 and not self._has_warned and self._rank == 0:
             self._has_warned = True
             logger.warning("Four-bit gradients may need a few percent more steps; auto:exact=true avoids them")
         previous = self._changes[-1].strategy if self._changes else str(self._first)

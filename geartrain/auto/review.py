@@ -18,7 +18,7 @@ from statistics import fmean, median_low
 from geartrain.auto import rule
 from geartrain.auto.local_steps import suggest_local_steps
 from geartrain.auto.round_times import WARM_STEPS, RoundTimes
-from geartrain.auto.table import CodecRates, Gradients, Row, StepModel
+from geartrain.auto.table import CodecRates, Gradients, StepModel, TableRow
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.common.units import format_time
 from geartrain.core.strategy import Strategy
@@ -90,7 +90,7 @@ class JobReview:
         if exchange != self._exchange:
             self._exchange = exchange
             self._times.restart()
-        self._times.begin_step(index, now, looks_ahead=Row.of(exchange) is Row.LOOK_AHEAD)
+        self._times.begin_step(index, now, looks_ahead=TableRow.of(exchange) is TableRow.LOOK_AHEAD)
 
     def review(self, record: JobRecord, exchange: Strategy, limits: Limits) -> Decision:
         """Decide on the record of a commit, of the job's start, or of a join. `exchange` is the current one."""
@@ -108,7 +108,7 @@ class JobReview:
 
         model = self._model(record, limits)
         rows = _rows(record, limits, looks_ahead=record.step >= rule.LOOK_AHEAD.delay_after)
-        current = Row.of(exchange)
+        current = TableRow.of(exchange)
         if has_other_members or current not in rows:
             self._is_guess = not model.compute
             return _decide(_first_row(record, model, rows), model)
@@ -157,13 +157,13 @@ class JobReview:
             extra_latency=self._extra_latency,
         )
 
-    def _with_lasting_wait(self, model: StepModel, row: Row) -> StepModel:
+    def _with_lasting_wait(self, model: StepModel, row: TableRow) -> StepModel:
         """Correct the links if all recent rounds have waited clearly longer than `model` says."""
         wait = self._times.lasting_wait()
         expected = model.wait(row)
         if wait is None or wait - expected <= (rule.TOLERANCE - 1) * model.compute:
             return model
-        transfer = wait - model.latency + (0.0 if row is Row.LOOK_AHEAD else model.overlap)
+        transfer = wait - model.latency + (0.0 if row is TableRow.LOOK_AHEAD else model.overlap)
         if transfer < _MAX_SLOWDOWN * model.transfer(row):
             self._slowdown *= transfer / model.transfer(row)
         else:
@@ -172,7 +172,9 @@ class JobReview:
 
     # --- fewer nodes ---
 
-    def _choose_members(self, record: JobRecord, model: StepModel, row: Row, final_rows: Sequence[Row]) -> Decision:
+    def _choose_members(
+        self, record: JobRecord, model: StepModel, row: TableRow, final_rows: Sequence[TableRow]
+    ) -> Decision:
         """Judge the members by the best of `final_rows`, since they may have to wait for look-ahead."""
         steps = [step.seconds for step in self._times.steps]
         alone = self._member_times.seconds_alone(record)
@@ -183,7 +185,7 @@ class JobReview:
 
         step = median_low(steps)
         rest = 0.0 if is_hopeless else step - model.compute - model.cost(row)  # such as the optimizer's step
-        final_row = row if Row.LOOK_AHEAD not in final_rows else min((row, Row.LOOK_AHEAD), key=model.seconds)
+        final_row = row if TableRow.LOOK_AHEAD not in final_rows else min((row, TableRow.LOOK_AHEAD), key=model.seconds)
         seconds = max(model.compute, model.seconds(final_row) + rest)
         recalled = self._member_times.add(self._members, seconds)
         if not shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
@@ -195,7 +197,7 @@ class JobReview:
             return Decision(recalled=recalled)
 
         others = [member for member in record.members if member.id not in best]
-        download = _GRADIENTS_PER_DOWNLOAD * model.transfer(Row.EXACT)
+        download = _GRADIENTS_PER_DOWNLOAD * model.transfer(TableRow.EXACT)
         # A few slow steps do not outweigh the gain of those before them.
         if seconds * min(1.0, fmean(steps) / step) > seconds_without:
             reason = f"against about {format_time(seconds_without)} without, so the job continues without for now"
@@ -214,7 +216,7 @@ class JobReview:
         lost = sum(max(0.0, each - seconds_without) for each in [*steps, *[step] * _STEPS_TO_LEAVE])
         return Decision(standby=standby, trial_seconds=lost + download)
 
-    def _is_stalling(self, model: StepModel, row: Row) -> bool:
+    def _is_stalling(self, model: StepModel, row: TableRow) -> bool:
         """A wait that `model` does not explain either passes, or lasts and then leads to fewer bits first."""
         return self._times.steps[-1].wait > 2 * model.wait(row) + model.compute
 
@@ -226,11 +228,11 @@ class JobReview:
         return _remaining_steps(record) * seconds >= WAIT_PER_TRIAL_COST * cost
 
     def _hint(self, record: JobRecord, model: StepModel, step: float, time_to_beat: float) -> None:
-        if self._has_hinted or model.transfer(Row.FOUR_BITS) < model.compute:  # the link is not full
+        if self._has_hinted or model.transfer(TableRow.FOUR_BITS) < model.compute:  # the link is not full
             return
         suggestion = suggest_local_steps(
             compute=model.compute,
-            transfer=model.transfer(Row.FOUR_BITS),
+            transfer=model.transfer(TableRow.FOUR_BITS),
             latency=model.latency,
             replicas=model.replicas,
             steps=record.spec.steps,
@@ -241,51 +243,51 @@ class JobReview:
             logger.warning("Hint: a step takes %s. The strategy %s", format_time(step), suggestion)
 
 
-def _rows(record: JobRecord, limits: Limits, *, looks_ahead: bool) -> list[Row]:
+def _rows(record: JobRecord, limits: Limits, *, looks_ahead: bool) -> list[TableRow]:
     """Return the rows that this job allows, and that send fewer bytes than those before them or look ahead."""
     if not limits.allows_rounding:
-        return [Row.EXACT]
+        return [TableRow.EXACT]
     gradients = limits.gradients
-    rows = [Row.EXACT, Row.EIGHT_BITS, Row.FOUR_BITS]
-    if gradients.encoded_bytes(Row.SIXTEEN_BITS) < gradients.num_bytes:
-        rows.insert(1, Row.SIXTEEN_BITS)
+    rows = [TableRow.EXACT, TableRow.EIGHT_BITS, TableRow.FOUR_BITS]
+    if gradients.encoded_bytes(TableRow.SIXTEEN_BITS) < gradients.num_bytes:
+        rows.insert(1, TableRow.SIXTEEN_BITS)
     needed = _GRADIENTS_IN_FREE_MEMORY * gradients.num_bytes
     has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
     if looks_ahead and limits.allows_look_ahead and has_room and shares_one_dataset(record):
-        rows.append(Row.LOOK_AHEAD)
+        rows.append(TableRow.LOOK_AHEAD)
     return rows
 
 
-def _first_row(record: JobRecord, model: StepModel, rows: Sequence[Row]) -> Row:
+def _first_row(record: JobRecord, model: StepModel, rows: Sequence[TableRow]) -> TableRow:
     if model.compute:
         return _best_row(record, model, rows)
-    if model.transfer(Row.EXACT) > _MAX_FIRST_TRANSFER_SECONDS and Row.FOUR_BITS in rows:
-        return Row.FOUR_BITS
-    return Row.EXACT
+    if model.transfer(TableRow.EXACT) > _MAX_FIRST_TRANSFER_SECONDS and TableRow.FOUR_BITS in rows:
+        return TableRow.FOUR_BITS
+    return TableRow.EXACT
 
 
-def _best_row(record: JobRecord, model: StepModel, rows: Sequence[Row]) -> Row:
+def _best_row(record: JobRecord, model: StepModel, rows: Sequence[TableRow]) -> TableRow:
     row = model.choose(rows)
-    saved = _remaining_steps(record) * (model.seconds(Row.EXACT) - model.seconds(row))
-    return row if saved >= rule.MIN_SAVED_SECONDS else Row.EXACT
+    saved = _remaining_steps(record) * (model.seconds(TableRow.EXACT) - model.seconds(row))
+    return row if saved >= rule.MIN_SAVED_SECONDS else TableRow.EXACT
 
 
-def _is_worth_changing(model: StepModel, current: Row, row: Row) -> bool:
+def _is_worth_changing(model: StepModel, current: TableRow, row: TableRow) -> bool:
     """A margin keeps noisy speeds from changing the row back and forth."""
     if row < current:  # A milder row must also be the choice for steps of half the length.
         return replace(model, compute=model.compute / 2).choose([row, current]) is row
     return _CLEAR_GAIN * model.seconds(row) < model.seconds(current)
 
 
-def _decide(row: Row, model: StepModel) -> Decision:
-    reason = f"exact gradients take {format_time(model.transfer(Row.EXACT) + model.latency)} on the slowest link"
+def _decide(row: TableRow, model: StepModel) -> Decision:
+    reason = f"exact gradients take {format_time(model.transfer(TableRow.EXACT) + model.latency)} on the slowest link"
     if model.compute:
         reason += f", and the nodes compute for {format_time(model.compute)}"
     return Decision(exchange=row.exchange(model.gradients.num_bytes), reason=reason)
 
 
 def _predict_fewer_nodes(
-    record: JobRecord, model: StepModel, rows: Sequence[Row], rest: float
+    record: JobRecord, model: StepModel, rows: Sequence[TableRow], rest: float
 ) -> dict[frozenset[str], float]:
     """Return the best smaller set of each size, with its seconds: without the slowest nodes, or the slowest links."""
 

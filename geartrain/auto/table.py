@@ -30,7 +30,7 @@ _CASTS_PER_PROVISIONAL_STEP = 8  # with its copies, it passes over as much memor
 _SIMILAR = 1.05
 
 
-class Row(enum.IntEnum):
+class TableRow(enum.IntEnum):
     """A row of the table, from the mildest one."""
 
     EXACT = 0
@@ -40,13 +40,13 @@ class Row(enum.IntEnum):
     LOOK_AHEAD = 4
 
     @staticmethod
-    def of(exchange: Strategy) -> Row:
+    def of(exchange: Strategy) -> TableRow:
         """Return the row that is most like `exchange`, which may come from a checkpoint."""
         if isinstance(exchange, DDP) and exchange.delay:
-            return Row.LOOK_AHEAD
+            return TableRow.LOOK_AHEAD
         if not isinstance(exchange, DDP) or exchange.codec == "none":
-            return Row.EXACT
-        return {"bf16": Row.SIXTEEN_BITS, "int8": Row.EIGHT_BITS}.get(str(exchange.codec), Row.FOUR_BITS)
+            return TableRow.EXACT
+        return {"bf16": TableRow.SIXTEEN_BITS, "int8": TableRow.EIGHT_BITS}.get(str(exchange.codec), TableRow.FOUR_BITS)
 
     @property
     def bits(self) -> int:
@@ -55,13 +55,13 @@ class Row(enum.IntEnum):
 
     def exchange(self, gradient_bytes: int) -> DDP:
         """Return its strategy. The buckets depend only on the size of the model, so all nodes cut them alike."""
-        if self is Row.LOOK_AHEAD:
+        if self is TableRow.LOOK_AHEAD:
             return replace(rule.LOOK_AHEAD, delay_after=0)  # The job takes this row only after those steps.
         exchanges = {
-            Row.EXACT: rule.EXACT,
-            Row.SIXTEEN_BITS: DDP(codec="bf16"),
-            Row.EIGHT_BITS: replace(rule.BLOCKING, codec="int8"),
-            Row.FOUR_BITS: rule.BLOCKING,
+            TableRow.EXACT: rule.EXACT,
+            TableRow.SIXTEEN_BITS: DDP(codec="bf16"),
+            TableRow.EIGHT_BITS: replace(rule.BLOCKING, codec="int8"),
+            TableRow.FOUR_BITS: rule.BLOCKING,
         }
         if gradient_bytes <= _MIB:
             return exchanges[self]
@@ -86,9 +86,9 @@ class Gradients:
     last_bytes: int = 0
     num_microbatches: int = 1
 
-    def encoded_bytes(self, row: Row) -> float:
+    def encoded_bytes(self, row: TableRow) -> float:
         """Return their size on the link, if all tensors tolerate the fewest bits of `row`."""
-        if row is Row.EXACT:
+        if row is TableRow.EXACT:
             return self.num_bytes
         scale_bits = {16: 0, 8: 0.5, 4: 0.25}[row.bits]
         return self.num_values * (row.bits + scale_bits) / 8
@@ -142,7 +142,7 @@ class StepModel:
         """The seconds of backward during which buckets can travel."""
         return _BACKWARD_FRACTION * self.compute * min(1.0, len(self.members) / self.gradients.num_microbatches)
 
-    def transfer(self, row: Row) -> float:
+    def transfer(self, row: TableRow) -> float:
         """Return the seconds for which a round fills the slowest link."""
         if not self._links:
             return 0.0
@@ -157,12 +157,12 @@ class StepModel:
     def _codec_seconds(self, bits: int) -> float:
         return self.gradients.num_values * self.codecs.seconds_per_value.get(bits, 0.0)
 
-    def cost(self, row: Row) -> float:
+    def cost(self, row: TableRow) -> float:
         """Return the seconds by which the exchange lengthens a step."""
         codec = self._codec_seconds(row.bits)
         delaying = self.codecs.busy_fraction * codec
         background = max(self.transfer(row), codec - delaying)  # Some buckets are encoded while others travel.
-        if row is Row.LOOK_AHEAD:
+        if row is TableRow.LOOK_AHEAD:
             provisional_step = _CASTS_PER_PROVISIONAL_STEP * self._codec_seconds(16)
             return delaying + provisional_step + max(0.0, self.latency + background - self.compute)
         total = self.gradients.num_bytes
@@ -170,21 +170,21 @@ class StepModel:
         tail = last_bucket * (self.transfer(row) + codec - delaying)
         return delaying + self.latency + max(tail, background - self.overlap)
 
-    def wait(self, row: Row) -> float:
+    def wait(self, row: TableRow) -> float:
         """Return the longest time from the end of the computing to the commit that agrees with `cost`."""
-        return self.cost(row) + (self.compute if row is Row.LOOK_AHEAD else 0.0)
+        return self.cost(row) + (self.compute if row is TableRow.LOOK_AHEAD else 0.0)
 
-    def seconds(self, row: Row) -> float:
+    def seconds(self, row: TableRow) -> float:
         """Return the seconds for the progress of one exact step."""
         return (self.compute + self.cost(row)) * _step_factor(row, self.replicas)
 
-    def choose(self, rows: Sequence[Row]) -> Row:
+    def choose(self, rows: Sequence[TableRow]) -> TableRow:
         """Return the first of `rows` that is cheap, or else the first that is about as fast as any."""
         limit = max(rule.TOLERANCE * self.compute, _SIMILAR * min(map(self.seconds, rows)))
         return next(row for row in rows if self.seconds(row) <= limit)
 
 
 @cache
-def _step_factor(row: Row, replicas: int) -> float:
+def _step_factor(row: TableRow, replicas: int) -> float:
     """See `rule.step_factor`. More than four bits are taken to need no further steps."""
     return rule.step_factor(row.exchange(0), replicas=replicas) if row.bits == 4 else 1.0

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.auto import review
-from geartrain.auto.table import Row
+from geartrain.auto.table import TableRow
 from tests.auto.jobs import take_last_row
 from tests.job_server import start_server
 from tests.script_nodes import is_extra_step, run_nodes
@@ -103,7 +103,7 @@ def test_a_second_node_looks_ahead_from_the_step_of_a_resumed_script(job_server,
 
     first, second = run_nodes(script, job_server, tmp_path, join_step=33)
     changes, weights, loss = first.result
-    assert changes[-1].strategy == str(Row.LOOK_AHEAD.exchange(0)) and changes[0].step > 33
+    assert changes[-1].strategy == str(TableRow.LOOK_AHEAD.exchange(0)) and changes[0].step > 33
     assert torch.equal(weights, second.result[1])
     assert loss == pytest.approx(wide_loop(Unattached)[2], rel=0.03)
 
@@ -134,7 +134,7 @@ def test_muon_and_adamw_look_ahead(job_server, tmp_path):
         return job.step_hooks.changes[-1].strategy, model.weight.tolist()
 
     first, second = run_nodes(script, job_server, tmp_path)
-    assert first.result[0] == str(Row.LOOK_AHEAD.exchange(0))
+    assert first.result[0] == str(TableRow.LOOK_AHEAD.exchange(0))
     assert first.result[1] == second.result[1]
 
 

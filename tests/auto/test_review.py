@@ -7,14 +7,20 @@ from itertools import groupby
 import pytest
 
 from geartrain.auto.review import JobReview, Limits
-from geartrain.auto.table import CodecRates, Gradients, Row
+from geartrain.auto.table import CodecRates, Gradients, TableRow
 from geartrain.common.job_record import Advice, JobRecord, JobSpec, LinkRate, Member, Report
 from geartrain.elastic.admission import Admission, add_member
 from geartrain.elastic.record_shares import assign_shares, balance_shares
 
 BATCH = 48
 GRADIENT_BYTES = 4 * 10**7
-COMPRESSION = {Row.EXACT: 1, Row.SIXTEEN_BITS: 2, Row.EIGHT_BITS: 3.76, Row.FOUR_BITS: 7.5, Row.LOOK_AHEAD: 7.5}
+COMPRESSION = {
+    TableRow.EXACT: 1,
+    TableRow.SIXTEEN_BITS: 2,
+    TableRow.EIGHT_BITS: 3.76,
+    TableRow.FOUR_BITS: 7.5,
+    TableRow.LOOK_AHEAD: 7.5,
+}
 
 
 @dataclass
@@ -66,7 +72,7 @@ class Job:
         record = assign_shares(JobRecord(main_id="main", spec=spec, round_id="a", state_id="a", members=(main,)))
         review = JobReview()
         admission = Admission(min_nodes=1)
-        exchange = review.review(record, Row.EXACT.exchange(0), limits).exchange
+        exchange = review.review(record, TableRow.EXACT.exchange(0), limits).exchange
         lead = 0.0  # by which a step begins before the previous commit
         for step in range(steps):
             for name, node in nodes.items():
@@ -79,7 +85,7 @@ class Job:
                     record = assign_shares(add_member(record, Member(id=name, name=name, link=link), self.seconds))
                     exchange = review.review(record, exchange, limits).exchange
             review.begin_step(step, exchange, self.seconds - lead)
-            row = Row.of(exchange)
+            row = TableRow.of(exchange)
             self.rows.append(row)
             self.members.append({each.id for each in record.members})
 
@@ -95,15 +101,17 @@ class Job:
             count = len(speeds)
             link = 2 * (count - 1) / count * max(nodes[name].link for name in speeds) / COMPRESSION[row]
             link *= self.slow_factor if step in self.slow_steps else 1
-            if row is not Row.LOOK_AHEAD:  # most buckets travel during backward
+            if row is not TableRow.LOOK_AHEAD:  # most buckets travel during backward
                 link = max(link / 10, link - 0.6 * compute)
             if count > 1:
                 link += self.latency
                 compute += self.codec if row.bits == 4 else 0.0
-            is_late = row is Row.LOOK_AHEAD and link >= compute
+            is_late = row is TableRow.LOOK_AHEAD and link >= compute
             # A hidden round is committed during the next step.
             commit = self.seconds + (link if is_late else compute + link)
-            self.seconds = (self.seconds + compute if row is Row.LOOK_AHEAD and not is_late else commit) + self.update
+            self.seconds = (
+                self.seconds + compute if row is TableRow.LOOK_AHEAD and not is_late else commit
+            ) + self.update
             lead = link if is_late else 0.0
 
             members = tuple(each.replace(speed=speeds[each.id]) for each in record.members)
@@ -121,12 +129,12 @@ class Job:
 @pytest.mark.parametrize(
     ("link", "row", "step"),
     [
-        (0.2, Row.EXACT, 0.52),
-        (0.6, Row.SIXTEEN_BITS, 0.53),
-        (1.1, Row.EIGHT_BITS, 0.53),
-        (2, Row.FOUR_BITS, 0.53),
-        (3.7, Row.LOOK_AHEAD, 0.5),
-        (5, Row.LOOK_AHEAD, 0.67),
+        (0.2, TableRow.EXACT, 0.52),
+        (0.6, TableRow.SIXTEEN_BITS, 0.53),
+        (1.1, TableRow.EIGHT_BITS, 0.53),
+        (2, TableRow.FOUR_BITS, 0.53),
+        (3.7, TableRow.LOOK_AHEAD, 0.5),
+        (5, TableRow.LOOK_AHEAD, 0.67),
     ],
 )
 def test_a_node_that_joins_gets_its_row_of_the_table_at_once(link, row, step):
@@ -138,10 +146,10 @@ def test_a_node_that_joins_gets_its_row_of_the_table_at_once(link, row, step):
 @pytest.mark.parametrize(
     ("link", "choices"),
     [
-        (0.2, [Row.EXACT]),
-        (0.6, [Row.EXACT, Row.SIXTEEN_BITS]),
-        (2, [Row.FOUR_BITS]),
-        (5.5, [Row.FOUR_BITS, Row.LOOK_AHEAD]),
+        (0.2, [TableRow.EXACT]),
+        (0.6, [TableRow.EXACT, TableRow.SIXTEEN_BITS]),
+        (2, [TableRow.FOUR_BITS]),
+        (5.5, [TableRow.FOUR_BITS, TableRow.LOOK_AHEAD]),
     ],
 )
 def test_nodes_that_start_together_are_exact_unless_their_link_rules_that_out(link, choices):
@@ -150,11 +158,11 @@ def test_nodes_that_start_together_are_exact_unless_their_link_rules_that_out(li
 
 
 def test_look_ahead_begins_after_the_first_steps():
-    assert Job([Node(link=3.7)]).run(300).rows.index(Row.LOOK_AHEAD) == 60
+    assert Job([Node(link=3.7)]).run(300).rows.index(TableRow.LOOK_AHEAD) == 60
 
 
 def test_a_slow_codec_is_avoided():
-    assert Job([Node(link=2)], codec=0.4).run(300).rows[-1] is Row.EIGHT_BITS
+    assert Job([Node(link=2)], codec=0.4).run(300).rows[-1] is TableRow.EIGHT_BITS
 
 
 @pytest.mark.parametrize("link", [0.1, 0.3, 0.35, 0.4, 0.7, 1.3, 2.6, 3])
@@ -165,12 +173,12 @@ def test_noise_does_not_change_the_row_back_and_forth(link):
 
 def test_a_link_that_becomes_slow_for_good_gets_fewer_bits_in_one_change():
     job = Job([Node(link=0.2)], slow_steps=range(100, 500), slow_factor=10).run(500)
-    assert job.choices == [Row.EXACT, Row.FOUR_BITS] and set(job.sizes) == {2}
+    assert job.choices == [TableRow.EXACT, TableRow.FOUR_BITS] and set(job.sizes) == {2}
 
 
 def test_a_link_that_is_slow_for_a_few_steps_changes_nothing():
     job = Job([Node(link=0.02)], slow_steps=range(100, 105)).run(500)
-    assert set(job.sizes) == {2} and job.choices == [Row.EXACT]
+    assert set(job.sizes) == {2} and job.choices == [TableRow.EXACT]
 
 
 def test_a_link_that_collapses_is_not_endured_for_twenty_steps():
@@ -193,12 +201,12 @@ def test_only_the_node_with_the_slow_link_stands_by(first_step):
 
 
 def test_a_job_that_could_save_only_seconds_stays_exact():
-    assert Job([Node(link=0.5)]).run(25).choices == [Row.EXACT]
+    assert Job([Node(link=0.5)]).run(25).choices == [TableRow.EXACT]
 
 
 @pytest.mark.parametrize("main", [{"local_samples": 100}, {"free_memory": GRADIENT_BYTES}])
 def test_own_data_or_little_memory_blocks(main):
-    assert Job([Node(link=3.7)], main=main).run(100).rows[-1] is Row.FOUR_BITS
+    assert Job([Node(link=3.7)], main=main).run(100).rows[-1] is TableRow.FOUR_BITS
 
 
 @pytest.mark.parametrize("main", [{"local_samples": 100}, {"max_share": BATCH // 2}])
@@ -209,7 +217,7 @@ def test_a_node_that_is_needed_never_stands_by(main):
 @pytest.mark.parametrize("first_step", [0, 20])
 def test_a_hopeless_link_is_left_at_once_and_never_carries_exact_gradients(first_step):
     job = Job([Node(link=300, first_step=first_step)]).run(100)
-    assert job.choices == [Row.FOUR_BITS] and job.sizes.count(2) <= 3
+    assert job.choices == [TableRow.FOUR_BITS] and job.sizes.count(2) <= 3
 
 
 @pytest.mark.parametrize("first_step", [0, 20])
@@ -221,7 +229,7 @@ def test_a_slower_node_that_helps_stays(slowdown, first_step):
 
 def test_long_samples_are_not_mistaken_for_a_slow_link():
     job = Job([Node(link=0.01)], jitter=0.9).run(1000)
-    assert set(job.sizes) == {2} and job.choices == [Row.EXACT]
+    assert set(job.sizes) == {2} and job.choices == [TableRow.EXACT]
 
 
 @pytest.mark.parametrize("node", [Node(link=8), Node(link=60), Node(slowdown=10, link=7.5)])

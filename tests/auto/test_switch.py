@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from geartrain.auto.adaptive import AdaptiveHooks
 from geartrain.auto.review import Decision, JobReview
-from geartrain.auto.table import Row
+from geartrain.auto.table import TableRow
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.trainer import Trainer
 from tests.elastic.memory import MemoryServer
@@ -20,7 +20,7 @@ from tests.elastic.test_node import PATIENCE, in_thread
 
 pytestmark = pytest.mark.extended
 
-EXACT, _, _, BLOCKING, LOOK_AHEAD = (row.exchange(0) for row in Row)
+EXACT, _, _, BLOCKING, LOOK_AHEAD = (row.exchange(0) for row in TableRow)
 SCRIPT = {3: LOOK_AHEAD, 8: BLOCKING, 13: LOOK_AHEAD, 17: EXACT}
 STEPS = 24
 INPUTS = torch.randn(12, 64, generator=torch.Generator().manual_seed(0))
