@@ -23,6 +23,7 @@ from geartrain.common.errors import InsufficientMemoryError
 from geartrain.core.context import Context
 from geartrain.core.membership import Members
 from geartrain.core.results.run_result import RunResult
+from geartrain.core.strategy import check_batch_size
 from geartrain.core.sync.exchange_timer import GivesHint, StepSplit
 from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_builtin
@@ -133,6 +134,7 @@ class _Chooser:
 
     def _choose_anew(self) -> Choice:
         run = self.request.run
+        check_batch_size(self.auto, run.workers, run.batch)  # on a pool, that has waited until now
         if run.engine == "simulated" and self.request.workload is not None:
             job = self._job(self.request.workload, self.request.placement, self.request.compute_model, run.batch)
             return self._choose_checked(job)

@@ -110,7 +110,10 @@ def _step_time_columns(results: Sequence[RunResult], details: bool) -> _Columns:
         return format_number(seconds / factor)
 
     columns = {f"step\n{unit}": _column(results, "timing.step_time", in_unit, "failed")}
+    predicted = {f"predicted\nstep {unit}": _column(results, "timing.analytical_step_time", in_unit)}
     if not details:
+        if any((result.setup.engine, result.setup.cluster) == ("real", "pool") for result in results):
+            columns |= predicted
         for heading, attribute in _STEP_PHASES.items():
             columns[heading] = [_share_of_step(result, attribute) for result in results]
         return columns
@@ -120,8 +123,7 @@ def _step_time_columns(results: Sequence[RunResult], details: bool) -> _Columns:
     timed = [result.timing.step_time is not None for result in results]
     for heading, attribute in phases.items():
         columns[f"{heading}\n{unit}"] = _masked(_column(results, f"timing.{attribute}", in_unit), timed)
-    columns[f"predicted\nstep {unit}"] = _column(results, "timing.analytical_step_time", in_unit)
-    return columns
+    return columns | predicted
 
 
 def _share_of_step(result: RunResult, attribute: str) -> str:

@@ -79,7 +79,8 @@ def prepare(
     Args:
         checkpoints: Where and when to save checkpoints, or None to save none.
     """
-    check_batch_size(run.strategy, run.workers, run.batch)
+    if not (run.strategy.name == "auto" and current_launch(run.engine).is_on_pool):  # a pipeline does not divide it
+        check_batch_size(run.strategy, run.workers, run.batch)
     if startup.checkpoint and startup.checkpoint.step > options.steps:
         raise ConfigurationError(
             "{} is before the last checkpoint, which is of step {}; give the total number of steps",

@@ -39,7 +39,7 @@ def test_model_that_fits_on_no_machine_is_split_by_their_memory(tmp_path):
         machines.start("a", "join", invite, MEMORY="48000000").wait_for("Connected")
         project = machines.folder("main")
         (project / "job.py").write_text(LARGE_TASK)
-        flags = ["--task=job.py:task", "--batch=4", "--steps=2", "--out=run"]
+        flags = ["--task=job.py:task", "--batch=1", "--steps=2", "--out=run"]
         run = machines.run("main", "train", "--pool", *flags, MEMORY="22000000")
     assert "each machine holds some of the layers" in run.output
     assert "failed" not in run.output
@@ -47,7 +47,7 @@ def test_model_that_fits_on_no_machine_is_split_by_their_memory(tmp_path):
     assert stages.name == "pipeline"
     assert int(stages.split_points) <= 5  # the layers of the main node
 
-    expected = gt.train(f"{project / 'job.py'}:task", batch=4, steps=2, engine="simulated").model.state_dict()
+    expected = gt.train(f"{project / 'job.py'}:task", batch=1, steps=2, engine="simulated").model.state_dict()
     torch.testing.assert_close(read_final_weights(project / "run" / "final-weights"), dict(expected))
 
 
@@ -58,6 +58,7 @@ def test_comparison_has_measurements_and_predictions_and_resumes(tmp_path):
         flags = ["--task=digits", "--steps=6", "--checkpoint-every=3", "--keep-models", "--out=runs"]
         run = machines.run("main", "compare", "--pool", *flags)
         assert "measured 2 devices on 2 nodes" in run.output
+        assert "predicted" in run.output
         results = [read_run(path.parent) for path in sorted(out.glob("*/run.json"))]
         assert [result.setup.strategy for result in results] == ["ddp", "peer_to_peer"]
         for result in results:
