@@ -8,7 +8,6 @@ finished. Any other exit is an error, which another attempt would repeat.
 from __future__ import annotations
 
 import math
-import signal
 from dataclasses import dataclass
 
 from geartrain.elastic.heartbeat import DISCOVERY_SECONDS, SILENCE_SECONDS
@@ -23,7 +22,7 @@ MAX_KILLS = 3
 """A rank that is killed this often in a row probably lacks memory, so its machine counts as failed."""
 
 _HEALTHY_SECONDS = 600.0  # an attempt that lasts this long ends a row of kills
-_KILLED_CODES = (128 + signal.SIGKILL, 128 + signal.SIGTERM)
+_KILLED_CODES = (137, 143)  # after SIGKILL and SIGTERM, of which Windows lacks the first
 
 
 @dataclass(frozen=True)
