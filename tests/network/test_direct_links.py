@@ -4,6 +4,8 @@ import gc
 import os
 import random
 import socket
+import subprocess
+import sys
 import time
 import uuid
 from contextlib import ExitStack, closing, suppress
@@ -291,3 +293,47 @@ def test_link_that_is_cut_in_a_transfer_loses_nothing_and_returns(wan_pair):
     assert routes(a, b) == {"relay"}
     wan.run(ROUTER, "nft delete table ip between")
     link_up(a, b)
+
+
+TRAINING = """
+import copy, sys, torch, geartrain as gt
+
+def train(model, optimizer, step, share):
+    inputs = torch.randn(8, 1000, generator=torch.Generator().manual_seed(step))
+    optimizer.zero_grad()
+    model(inputs[list(share)]).square().mean().backward()
+    optimizer.step()
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1000, 1000)
+alone = copy.deepcopy(model)
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+with gt.attach(model, optimizer, strategy="ddp", ctx=gt.init(join=sys.argv[1], main=sys.argv[2] == "a")) as job:
+    for step in job.steps(10, batch_size=8):
+        if not job.driver.dispatcher.shield.is_extra:
+            print(step, len(job.share), flush=True)
+        train(model, optimizer, step, job.share)
+for step in range(10):
+    train(alone, torch.optim.SGD(alone.parameters(), lr=1), step, range(8))
+torch.testing.assert_close(model.weight, alone.weight)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_job_whose_link_is_cut_in_a_round_trains_as_a_plain_loop(stack, tmp_path):
+    wan, server = start_wan(stack, tmp_path, min_nodes=2)
+    invites = {"a": server.invite, "b": server.add_invite("b")}
+    nodes = []
+    for name, invite in invites.items():
+        invite.write(tmp_path / name)
+        command = [sys.executable, "-c", TRAINING, tmp_path / name, name]
+        nodes.append(wan.popen(name, command, cwd=tmp_path, stdout=subprocess.PIPE, text=True))
+    shares = []
+    for line in nodes[1].stdout:
+        shares.append(tuple(map(int, line.split())))
+        if len(shares) == 4:
+            time.sleep(0.1)  # the gradients take a third of a second
+            block_links(wan, "counter")
+    assert [node.wait() for node in nodes] == [0, 0]
+    assert [step for step, _ in shares] == list(range(shares[0][0], 10)), "no step is repeated or missed"
+    assert "packets 0 " not in wan.run(ROUTER, "nft list table ip between")
