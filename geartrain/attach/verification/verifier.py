@@ -251,12 +251,9 @@ class Verifier(LoopObserver):
 
     def _must_send_weights(self) -> bool:
         """With local steps, a new member has the shared model, at which this replica may never be."""
-        hooks: Any = self._dispatcher.step_hooks
         record = self._node.record
-        if hooks.has_one_model or record is None or all(member.is_verified for member in record.members):
-            return False
-        pairs = hooks.shared_parameters() if hasattr(hooks, "shared_parameters") else None
-        return pairs is None or not all(torch.equal(own, shared.to(own)) for own, shared in pairs)
+        has_new_member = record is not None and not all(member.is_verified for member in record.members)
+        return has_new_member and not self._dispatcher.step_hooks.has_equal_replicas
 
     @contextmanager
     def _main_weights(self, tensors: dict[str, Tensor]) -> Iterator[None]:
