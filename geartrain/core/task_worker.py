@@ -86,12 +86,6 @@ class TaskWorker(HookedWorker):
             self._backward.min_loss_scale = MIN_LOSS_SCALE
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
-        self._check_count: Callable[[Tensor, int], None] | None = None
-        divides_batches = (ctx.num_workers > 1 or ctx.elastic is not None) and task.kind is None
-        if divides_batches and ctx.rank == 0 and not ctx.uses_meta_tensors and not task.coupled_loss:
-            from geartrain.core.task.loss_check import MissingCountWarning  # a single worker never needs it
-
-            self._check_count = MissingCountWarning(model).observe
 
         loop = TaskLoop(
             model=model,
@@ -209,8 +203,6 @@ class TaskWorker(HookedWorker):
 
     def _compute_loss(self, batch: Batch) -> BatchLoss:
         loss = self._task.compute_loss(self.model, batch, count_on_device=self.defers_reads)
-        if self._check_count is not None and loss.items is None:
-            self._check_count(loss.mean, batch.num_samples)
         if self._deferring_hooks is not None:
             # The previous update was deferred, so a NaN in it was not yet in the weights when the trainer looked.
             self._deferring_hooks.apply_update_to(self._nonfinite_flag_param)

@@ -61,7 +61,7 @@ from geartrain.trainer.run.fixed_job import use_pool_as_launcher
 from geartrain.trainer.run.initial_weights import with_weights_of_first_node
 from geartrain.trainer.run.node_disks import find_storage, share_best_checkpoint, share_newest_checkpoint
 from geartrain.trainer.run.options import RunOptions
-from geartrain.trainer.run.preparation import checkpoint_retention
+from geartrain.trainer.run.preparation import checkpoint_retention, sharing_of_run
 from geartrain.trainer.run.rank_agreement import agree_on_runs
 from geartrain.trainer.run.resume import CHECKPOINT_DIR, with_resume_point
 from geartrain.trainer.run.run import BaseRun, RunT, unchecked_copy
@@ -265,6 +265,7 @@ def open_training(run: RunT, options: RunOptions, config: TrainConfig) -> Iterat
             warnings = (*warnings, *free_download_warnings(run.strategy, num_clients(task), run.workers))
         startup = replace(startup, warnings=warnings, config_file=format_config(config, run))
         if _needs_preflight_check(task, run.strategy):
+            sharing_of_run(run, options, run.strategy)  # or the check's process would test the loss too
             checked = launch.on_rank_zero(lambda: _with_preflight_findings(given_task, run, options, startup))
             startup = replace(checked, checkpoint=startup.checkpoint)  # each node has its own checkpoint
         yield run, options, replace(startup, disks=disks, remote_ranks=remote_ranks).with_notes(*strategy_notes)

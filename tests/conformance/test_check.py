@@ -239,7 +239,7 @@ def test_comparison_without_updates_is_skipped():
     ("changes", "code", "status", "step"),
     [
         ("", 0, "passed", None),
-        ("loss=lambda model, batch: model(batch[0]).square().sum() / 99", 1, "differs", 0),
+        ("loss=lambda model, batch: model(batch[0]).square().sum().sqrt()", 1, "differs", 0),
         ("loss=lambda model, batch: cross_entropy(model, batch) + 0 // (len(batch[0]) - 8)", 1, "failed", None),
     ],
 )

@@ -99,6 +99,7 @@ class Logging(nn.Linear):
 
 
 def make_task(loss=regression, model=linear, **options):
+    options = {"coupled_loss": False} | options  # or the split test would correct or refuse the loss
     return gt.Task(
         model=model, train_data=DATA, loss=loss, optimizer=lambda m: torch.optim.SGD(m.parameters(), 0.1), **options
     )
@@ -155,6 +156,10 @@ def test_batch_norm_is_suspected_only_if_it_sees_a_part_of_the_batch(is_synced):
 )
 def test_only_strategies_that_split_the_model_or_the_optimizer_are_checked(strategy, is_checked):
     assert len(train(make_task(padded), strategy=strategy).warnings) == is_checked
+
+
+def test_a_loss_that_training_weights_correctly_gets_no_warning():
+    assert train(make_task(padded, coupled_loss=None)).warnings == ()
 
 
 def test_a_long_warm_up_hides_nothing():

@@ -18,6 +18,7 @@ from geartrain.checkpoint.manager import CheckpointConfig
 from geartrain.comm.exchange_options import ExchangeOptions
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
 from geartrain.common.options import Option
+from geartrain.common.sharing import Division, Sharing, Weighting
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.compare.conformance.averaging import check_averaging
 from geartrain.compare.conformance.claims import Claims, Equivalence
@@ -35,6 +36,7 @@ from geartrain.core.strategy import Strategy, check_task_kind, shares_steps
 from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.rng import fork_rng
+from geartrain.core.task.sharing import BY_SAMPLES, MIN_TESTED_SAMPLES, cheapest_weighting, fixed_sharing
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.placement import Placement
@@ -385,6 +387,7 @@ class ConformanceSuite:
             task=task,
             steps=steps,
             batch=self.batch,
+            sharing=BY_SAMPLES if task.has_fixed_batch else self._sharing,
             seed=self.seed,
             checkpoints=checkpoints,
             # The preflight check tests the run's result. Elsewhere, the mean would hide replicas that drift apart.
@@ -418,6 +421,12 @@ class ConformanceSuite:
         )
 
     @cached_property
+    def _sharing(self) -> Sharing:
+        """The weighting of `train`. A loss that `train` refuses to divide is divided, to show the difference."""
+        sharing = fixed_sharing(self.task, max(self.batch, MIN_TESTED_SAMPLES))
+        return sharing if sharing.division is Division.PARTS else BY_SAMPLES
+
+    @cached_property
     def _has_unavoidable_randomness(self) -> bool:
         return bool(self._deterministic_task.changes) and self._deterministic_task.has_random_loss(self.batch)
 
@@ -428,6 +437,8 @@ class ConformanceSuite:
     @cached_property
     def _loss_reports_token_count(self) -> bool:
         task = self.task
+        if cheapest_weighting(self._sharing) is Weighting.DENOMINATOR:
+            return True
         return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
 
     @cached_property

@@ -99,6 +99,11 @@ class WeightCaptureTask(Task):
             probe._fixed_batch = self.example_batch(num_samples)
         return probe
 
+    @property
+    def has_fixed_batch(self) -> bool:
+        """Whether its loss is the same for any batch, and so is no sum over the samples."""
+        return self._fixed_batch is not None
+
     def has_random_loss(self, batch: int) -> bool:
         """Return whether the loss of a fixed batch depends on the random state."""
         example = self.example_batch(batch)

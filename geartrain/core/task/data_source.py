@@ -162,13 +162,16 @@ class DataSource:
 
     def load(self, indices: Tensor) -> Any:
         """Return the collated samples of a map-style dataset at the given 1D `indices`."""
-        dataset = self.dataset
         if self.is_plain_tensors:
-            return dataset[indices]
-        get_many = getattr(dataset, "__getitems__", None)  # the batched lookup that `DataLoader` also prefers
+            return self.dataset[indices]
+        return self.collate(self.read(indices))
+
+    def read(self, indices: Tensor) -> Any:
+        """Like `load`, but return what `collate` takes."""
+        get_many = getattr(self.dataset, "__getitems__", None)  # the batched lookup that `DataLoader` also prefers
         if get_many:
-            return self.collate(get_many(indices.tolist()))
-        return self.collate([dataset[index] for index in indices.tolist()])
+            return get_many(indices.tolist())
+        return [self.dataset[index] for index in indices.tolist()]
 
     def collate(self, samples: list[Any]) -> Any:
         """Merge samples into a batch."""
@@ -180,6 +183,11 @@ class DataSource:
             for indices in torch.arange(self.size).split(batch_size):
                 yield Batch(self.load(indices), len(indices))
             return
+        for samples in self.stream_samples(batch_size):
+            yield Batch(self.collate(samples), len(samples))
+
+    def stream_samples(self, batch_size: int) -> Iterator[list[Any]]:
+        """Yield the `unshuffled_batches` of a stream before they are collated."""
         only_rank = RankView(0, 1)  # a stream that shards itself then yields all its samples
         with only_rank.applied():
             stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
@@ -188,7 +196,7 @@ class DataSource:
                 samples = list(itertools.islice(stream, batch_size))
             if not samples:
                 return
-            yield Batch(self.collate(samples), len(samples))
+            yield samples
 
     def __getstate__(self) -> dict[str, Any]:
         return {field.name: getattr(self, field.name) for field in fields(self)}  # without a lazily created dataset

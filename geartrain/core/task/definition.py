@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler, OneCycleLR,
 from geartrain.common.errors import TaskError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.progress import note_progress
+from geartrain.common.sharing import Sharing
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.core.model.analysis.model_blocks import find_blocks_without_tracing
@@ -91,8 +92,8 @@ class Task(CloudpickleMixin):
         model: Returns a new model. The call is seeded, so that all ranks get the same weights.
         train_data: A map-style or iterable dataset, or a function that returns one. Optional if `partition` is a
             function.
-        loss: Maps the model and a batch to the mean loss. If it averages over a varying number of items, such as
-            unpadded tokens, it must return `(mean loss, number of items)`.
+        loss: Maps the model and a batch to the loss. One that averages over a varying number of items, such as
+            unpadded tokens, may return `(mean loss, number of items)`.
         optimizer: Maps the model to its optimizer.
         eval_data: Finite held-out data. Evaluation reports its mean loss as "loss".
         metrics: Maps the model and a batch of `eval_data` to `{name: mean}`, the main metric first. Batches are
@@ -125,8 +126,9 @@ class Task(CloudpickleMixin):
         sync_batch_norm: Compute batch norm statistics over all data-parallel ranks.
         local_data: In an elastic job, each node has its own `train_data` and `eval_data`. A node then counts by the
             size of its dataset instead of by its speed, and streams count equally.
-        coupled_loss: Whether a sample's loss depends on the others in its batch, as with in-batch negatives. An
-            elastic job then distributes whole micro-batches. Default: test the loss on a few samples.
+        coupled_loss: Whether a sample's loss depends on the others in its batch, as with in-batch negatives. Workers
+            then get whole micro-batches. False declares a mean over the samples, or over the returned number of
+            items. Default: test how the gradients of a batch's parts add up.
         split_points: Names of the submodules that make up a sequential model, in execution order.
         lower_is_better: Names of further metrics for which lower values are better.
         name: The name in reports and checkpoints.
@@ -142,6 +144,7 @@ class Task(CloudpickleMixin):
         sample_preview: A sample for that display. Unlike the notes, it is in no file and no report.
         batch_per_worker: The default local batch size.
         lr_scale: Multiplier of all scheduled learning rates; see `with_lr_scale`.
+        tested_sharing: The result of the current run's split test, once it has needed one.
 
     Raises:
         TaskError: If an argument is invalid.
@@ -184,6 +187,7 @@ class Task(CloudpickleMixin):
     local_data: bool = False
     coupled_loss: bool | None = None
     lr_scale: float = 1.0
+    tested_sharing: Sharing | None = None
     _parts = _TaskConstructorArgs()
 
     def __init__(
@@ -475,7 +479,7 @@ def has_same_model(task: Task, other: Task) -> bool:
     """Return whether one task is a copy of the other with the same model, such as that of `with_lr_scale`."""
     if type(task) is not type(other) or task._parts.model is not other._parts.model:
         return False
-    names = (vars(task).keys() & vars(other).keys()) - {"lr_scale", "_parts"} | {"build_model"}
+    names = (vars(task).keys() & vars(other).keys()) - {"lr_scale", "tested_sharing", "_parts"} | {"build_model"}
     return all(vars(task).get(name) is vars(other).get(name) for name in names)
 
 

@@ -55,6 +55,7 @@ def validate_task(
     Raises:
         TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
     """
+    vars(task).pop("tested_sharing", None)  # the loss may read variables that have changed since an earlier run
     is_split = splits_batch or has_microbatches
     notes: tuple[str, ...] = ()
     with fork_rng(seed):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import reprlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from numbers import Real
 from typing import Any
@@ -12,12 +14,36 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.common.compute_accounting import inspecting
 from geartrain.common.errors import TaskError
+from geartrain.common.sharing import Weighting
+from geartrain.common.torch_compat.autograd_graph import loss_denominator
 from geartrain.core.task.batch import Batch
 
 _SCALING_NODES = ("DivBackward", "MulBackward")
 _SUMMING_NODES = ("AddBackward", "SubBackward", "NegBackward", "SumBackward", "MeanBackward", "ToCopyBackward")
 _RESHAPING_NODES = ("ViewBackward", "SqueezeBackward", "StackBackward")
+
+
+@dataclass(frozen=True)
+class PartWeighting:
+    """How the losses of the parts of a global batch of `batch` samples combine, as the split test has found."""
+
+    weighting: Weighting
+    batch: int
+
+
+_PART_WEIGHTING: ContextVar[PartWeighting | None] = ContextVar("part_weighting", default=None)
+
+
+@contextmanager
+def weighting_parts(weighting: PartWeighting | None) -> Iterator[None]:
+    """Declare that the losses of this block are those of parts of a batch. With None, they are taken as they are."""
+    token = _PART_WEIGHTING.set(weighting)
+    try:
+        yield
+    finally:
+        _PART_WEIGHTING.reset(token)
 
 
 @dataclass(frozen=True)
@@ -27,7 +53,8 @@ class BatchLoss:
         global mean loss = sum(weight * mean) / sum(weight)     over micro-batches and data-parallel ranks
 
     Attributes:
-        mean: The mean loss, a scalar. It is 0, with zero gradients, if there are no items.
+        mean: The mean loss, a scalar. It is 0, with zero gradients, if there are no items. A summed loss is scaled
+            to the size of the global batch.
         weight: The number of items divided by the number of samples in the global batch. Without an item count, each
             sample is one item, so the weights sum to 1.
         items: The number of items, such as tokens, that `mean` averages. None if the task does not count them.
@@ -56,6 +83,11 @@ class BatchLoss:
             )
         if mean.dim() > 0:
             mean = mean.reshape(())
+        parts = _PART_WEIGHTING.get()
+        if parts is not None and parts.weighting is Weighting.SUM:
+            return cls(mean * (parts.batch / batch.num_samples), batch.weight)
+        if parts is not None and parts.weighting is Weighting.DENOMINATOR and count is None:
+            count = _read_denominator(mean, batch)
         if count is None:
             return cls(mean, batch.weight)
         items: float | Tensor
@@ -69,7 +101,7 @@ class BatchLoss:
         else:
             items = _validate_loss_item_count(count)
             if items == 0:
-                mean = _zero_loss_for_empty_batch(mean)
+                mean = zero_loss_for_empty_batch(mean)
             if count_on_device:
                 items = mean.new_full((), items, dtype=dtype)
         return cls(mean, batch.weight * items / batch.num_samples, items)
@@ -98,6 +130,19 @@ def one_if_zero(divisor: float | Tensor) -> float | Tensor:
     return divisor or 1.0
 
 
+def _read_denominator(mean: Tensor, batch: Batch) -> float:
+    if mean.is_meta or not torch.is_grad_enabled():
+        return batch.num_samples
+    with inspecting():
+        count = loss_denominator(mean)
+        if count is None and mean.item() != 0:  # zero is what a loss returns when it has nothing to average
+            raise TaskError(
+                "the loss is a mean over a varying number of items, but does not show that number in this batch.\n"
+                "  return (mean loss, number of items), such as (loss, (labels != -100).sum())"
+            )
+    return count or 0.0
+
+
 def _describe_value(value: Any) -> str:
     if isinstance(value, Tensor):
         return f"a tensor of shape {tuple(value.shape)}"
@@ -116,7 +161,7 @@ def _validate_loss_item_count(count: Any) -> float:
     return float(number)
 
 
-def _zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
+def zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
     """Turn the NaN mean loss of a batch with nothing to average, such as only padding, into a differentiable zero.
 
     Backward must still run, because it triggers communication. A zero weight would leave the gradients NaN, so they
@@ -134,7 +179,7 @@ def _zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
 
 
 def _zero_loss_if_empty(mean: Tensor, is_empty: Tensor) -> Tensor:
-    """Like `_zero_loss_for_empty_batch`, but the device decides whether the batch is empty.
+    """Like `zero_loss_for_empty_batch`, but the device decides whether the batch is empty.
 
     This runs in every step, so it cannot afford a pass over every gradient. It clears only those of the arithmetic
     that ends the loss, which is where a masked mean divides by its count of zero.

@@ -6,7 +6,6 @@ computes anyway. They run no forward or backward pass. In doubt they find nothin
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator
@@ -14,7 +13,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from geartrain.common.compute_accounting import inspecting
 from geartrain.common.torch_compat.autograd_graph import (
     constant_factor,
     constant_operand,
@@ -27,8 +25,6 @@ from geartrain.common.torch_compat.autograd_graph import (
     summed_shape,
     viewed_tensor,
 )
-
-logger = logging.getLogger(__name__)
 
 NUM_CHECKED_PASSES = 12
 """How many losses a loop shows to `LossCheck`. Chosen, so that some of them have equally many samples."""
@@ -176,25 +172,6 @@ class LossCheck:
             return False
         checksum = constant.float().sum().nan_to_num().item()
         return self._checksums.setdefault(key, checksum) != checksum
-
-
-class MissingCountWarning:
-    """Warns once if the first losses of a task, which has not counted their items, have a varying number."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._check = LossCheck(model)
-        self._remaining_passes = NUM_CHECKED_PASSES
-
-    def observe(self, loss: Tensor, num_samples: int) -> None:
-        """Call before the backward pass."""
-        if self._remaining_passes == 0:
-            return
-        self._remaining_passes -= 1
-        with inspecting():
-            has_varying_count = self._check.has_varying_count(loss, num_samples)
-        if has_varying_count:
-            self._remaining_passes = 0
-            logger.warning("In this task, %s; return (loss, number of items) from its loss function", VARYING_COUNT)
 
 
 def _children(node: Any) -> list[Any]:

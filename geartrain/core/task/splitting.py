@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
-import logging
-
-import torch
 from torch import nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.errors import TaskError
+from geartrain.common.sharing import Division
 from geartrain.common.torch_compat import RankView
-from geartrain.common.torch_compat.compiler import without_compilation
-from geartrain.core.task.batch import Batch, check_can_slice, shared_list_lengths
-from geartrain.core.task.definition import Task, data_sources
+from geartrain.core.task.batch import check_can_slice, shared_list_lengths
+from geartrain.core.task.definition import Task
 from geartrain.core.task.dry_run import has_batch_norm
 from geartrain.core.task.evaluation import isolated_evaluation
-from geartrain.core.task.loss_check import LossCheck
 from geartrain.core.task.loss_group import loss_group
-
-logger = logging.getLogger(__name__)
+from geartrain.core.task.sharing import MIN_TESTED_SAMPLES, declared_sharing, fixed_sharing_of_model
 
 _NUM_PROBE_SAMPLES = 2
-_CHECKED_BATCH_SIZES = (4, 6)  # even, for a loss that takes its samples in pairs
 
 
 def min_microbatch_size(model: nn.Module) -> int:
@@ -55,39 +48,6 @@ def may_communicate(task: Task, model: nn.Module) -> bool:
 
 
 def has_coupled_loss(task: Task, model: nn.Module) -> bool:
-    """Return whether a sample's loss depends on the others in its batch, as with in-batch negatives.
-
-    Unless the task declares it, `LossCheck` examines the losses of two small batches. A summed loss counts too, because
-    it changes with the size of the batch. If the loss cannot be computed, this warns and returns False.
-    """
-    if task.coupled_loss is not None:
-        return task.coupled_loss
-    source = data_sources(task).get("train_data")
-    if source is None:
-        return False
-    device = next(model.parameters()).device
-
-    def read_samples(count: int) -> list[object]:
-        if source.size is None:
-            return list(itertools.islice(source.copy_dataset(), count))
-        return [source.dataset[index % source.size] for index in range(count)]
-
-    check = LossCheck(model)
-    try:
-        # A compiled loss would hide its graph.
-        with isolated_evaluation(model), torch.enable_grad(), without_compilation():
-            model.train()  # many models return a loss only in training; the modes and buffers are restored
-            for size in _CHECKED_BATCH_SIZES:
-                samples = read_samples(size)
-                batch = Batch(source.collate(samples), len(samples))
-                loss = task.compute_loss(model, batch.to(device)).mean
-                if check.is_sum(loss, len(samples)) or check.couples_samples(loss, len(samples)):
-                    return True
-                del loss  # frees the activations before the next batch
-    except Exception as error:  # it may need larger batches, and training reports any other error
-        logger.warning(
-            "Could not test whether the loss couples its samples, so batches may be divided anywhere (%r); "
-            "declare it with Task(coupled_loss=True) or Task(coupled_loss=False)",
-            error,
-        )
-    return False
+    """Return whether a sample's loss depends on the others in its batch. The untrained `model` may be changed."""
+    sharing = declared_sharing(task) or task.tested_sharing or fixed_sharing_of_model(task, MIN_TESTED_SAMPLES, model)
+    return sharing.division is Division.WHOLE

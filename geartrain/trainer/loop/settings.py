@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from geartrain.common.sharing import Sharing
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.definition import Task
+from geartrain.core.task.sharing import BY_SAMPLES
 from geartrain.trainer.callbacks import Callback
 from geartrain.trainer.loop.early_stopping import StoppingTargets
 
@@ -19,12 +21,14 @@ class TrainingSettings:
     Attributes:
         steps: The total number of steps, including those before a resume.
         batch: The global batch size.
+        sharing: How the workers of a fixed cluster may divide a batch.
     """
 
     strategy: Strategy
     task: Task
     steps: int
     batch: int
+    sharing: Sharing = BY_SAMPLES
 
 
 @dataclass(frozen=True, kw_only=True)

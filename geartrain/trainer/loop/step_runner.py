@@ -27,8 +27,10 @@ from geartrain.core.sync_batch_norm import (
     join_own_group,
     list_data_parallel_groups,
 )
+from geartrain.core.task.loss import PartWeighting, weighting_parts
 from geartrain.core.task.loss_group import loss_group, without_collectives
 from geartrain.core.task.rng import seed_rng
+from geartrain.core.task.sharing import cheapest_weighting
 from geartrain.core.training_step import HookedWorker
 from geartrain.core.worker import StepResult, Worker
 from geartrain.trainer.loop.loop_clock import LoopClock, paused_time_values
@@ -74,6 +76,7 @@ class StepRunner:
         self._loss_group: ProcessGroup | RankView | None = self._data_group
         if self._data_group is not None and reason_to_skip_step is not None:
             self._loss_group = without_collectives(self._data_group, reason_to_skip_step)
+        self._weighting = PartWeighting(cheapest_weighting(training.sharing), training.batch)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
         if training.task.sync_batch_norm:
             self._batch_norm_mode = SyncBatchNormMode(self._data_group)
@@ -95,7 +98,7 @@ class StepRunner:
         """Run forward, backward, the strategy's exchange and the optimizer step. See `WorkSource.recover`."""
         if work.batches is not None:
             try:
-                with self._batch_norm_mode, loss_group(self._loss_group):
+                with self._batch_norm_mode, loss_group(self._loss_group), weighting_parts(self._weighting):
                     result = self._guard.step(work.step, work.batches, work.train)
             except RepeatStep:
                 raise

@@ -37,6 +37,7 @@ from geartrain.common.job_record import Event
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.sharing import Sharing
 from geartrain.core.adaptation import StrategyChange
 from geartrain.core.compilation import CompiledBlocks
 from geartrain.core.context import AdapterFactory, Context
@@ -71,6 +72,7 @@ from geartrain.core.task.definition import Task
 from geartrain.core.task.initial_model import keep_initial_model
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task.sharded_batches import ShardedBatches
+from geartrain.core.task.sharing import BY_SAMPLES
 from geartrain.core.task.stream import check_shards_can_be_shared
 from geartrain.core.trace.rank_log import RunRecord
 from geartrain.core.training_step import HookedWorker
@@ -83,6 +85,7 @@ from geartrain.trainer.loop.early_stopping import ReachedTarget, StoppingTargets
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.elastic_work import ElasticWorkSource
 from geartrain.trainer.loop.evaluator import Evaluator, SnapshotEvaluator, can_evaluate_snapshots
+from geartrain.trainer.loop.fixed_sharing import check_can_divide, keep_microbatches_whole
 from geartrain.trainer.loop.job_evaluation import JobEvaluator
 from geartrain.trainer.loop.loop_clock import LoopClock
 from geartrain.trainer.loop.loss_history import LossHistory
@@ -174,6 +177,7 @@ class Trainer:
         task: The task to train.
         steps: Number of training steps; see also `EndsEarly`.
         batch: Global batch size, at least one sample per worker.
+        sharing: How a fixed set of workers may divide a batch; see `find_sharing`.
         seed: Seed for the data order. The weights are initialized from the run's seed.
         evaluate: Compute the metric on worker 0 at the end. Takes no virtual time.
         evaluate_training_set: If the task has no metric, evaluate its loss on some training samples.
@@ -212,6 +216,7 @@ class Trainer:
     task: Task
     steps: int
     batch: int
+    sharing: Sharing = BY_SAMPLES
     seed: int = 0
     evaluate: bool = True
     evaluate_training_set: bool = False
@@ -242,6 +247,8 @@ class Trainer:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
         self._check_options(num_workers, seed)
         self.client_plan(num_workers)
+        has_equal_shares = not self.measures_speeds and len(set(self.worker_speeds or ())) <= 1
+        check_can_divide(self.training_settings, num_workers, has_equal_shares=has_equal_shares)
         self.task.check_model()
         self.strategy.check_task(self.task, num_workers)
 
@@ -266,7 +273,9 @@ class Trainer:
     @property
     def training_settings(self) -> TrainingSettings:
         """The fields that say what is trained."""
-        return TrainingSettings(strategy=self.strategy, task=self.task, steps=self.steps, batch=self.batch)
+        return TrainingSettings(
+            strategy=self.strategy, task=self.task, steps=self.steps, batch=self.batch, sharing=self.sharing
+        )
 
     @property
     def node_role(self) -> NodeRole:
@@ -494,6 +503,7 @@ class _WorkerLoop:
         self._clock = LoopClock(ctx, times_evaluation=self._targets.count_evaluation)
 
         self._batch_sizes = batch_sizes
+        self._sharing_notes = keep_microbatches_whole(self._training, ctx.num_workers, worker)
         with untimed():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx, batch_sizes)
             if isinstance(worker, PreparesData):
@@ -773,7 +783,7 @@ class _WorkerLoop:
         )
 
     def _notes(self) -> list[str]:
-        notes = list(self._worker.notes)
+        notes = [*self._worker.notes, *self._sharing_notes]
         if self._batch_sizes is not None and not self._trainer.node_role.is_elastic:
             notes.append(describe_batch_split(self._batch_sizes))
         if self._compiled_blocks is not None:

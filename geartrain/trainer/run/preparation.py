@@ -14,6 +14,7 @@ from geartrain.checkpoint.serialization import read_state
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, NeedsFixedJobError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.options import Option
+from geartrain.common.sharing import Sharing
 from geartrain.core.gradients.sparse_gradients import reject_sparse_gradients
 from geartrain.core.node_role import NodeRole
 from geartrain.core.recipe.description import describe_task
@@ -23,6 +24,7 @@ from geartrain.core.strategy import Strategy, check_batch_size
 from geartrain.core.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.core.task.large_model import initial_state_dict, should_load_lazily
 from geartrain.core.task.model_cache import cache_models, cached_meta_model
+from geartrain.core.task.sharing import BY_SAMPLES
 from geartrain.core.trace.run_files import to_jsonable
 from geartrain.core.trace.step_times import WARMUP_STEPS
 from geartrain.pool.environment import is_started_by_pool
@@ -30,6 +32,7 @@ from geartrain.runtime.launch.launch import current_launch
 from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.trainer.loop.elastic_config import ElasticConfig
+from geartrain.trainer.loop.fixed_sharing import find_sharing
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.arguments import format_task
 from geartrain.trainer.run.backend import Backend
@@ -87,6 +90,7 @@ def prepare(
             Option("steps", options.steps) if options.epochs is None else Option("epochs", options.epochs),
             startup.checkpoint.step,
         )
+    sharing_of_run(run, options, run.strategy)  # `auto` reads the result
     task = run.training_task()
     if options.lr_scale is not None:
         task = task.with_lr_scale(options.lr_scale)
@@ -133,6 +137,7 @@ def prepare(
         task_label=_checkpoint_label(run),
         steps=options.steps,
         batch=run.batch,
+        sharing=sharing_of_run(run, options, strategy),
         seed=options.seed,
         evaluate=options.evaluate,
         compile=options.compile,
@@ -161,6 +166,14 @@ def prepare(
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
     return PreparedRun(trainer, tuple(notes), resolution.choice, resolution.forecast)
+
+
+def sharing_of_run(run: BaseRun, options: RunOptions, strategy: Strategy) -> Sharing:
+    """Return how the workers may divide a batch under `strategy`. The first call for a task may run the split test."""
+    if run.task is None or options.join is not None:  # the nodes of an elastic job test their own replicas
+        return BY_SAMPLES
+    device = select_device(options.device, run.workers) if run.engine == "real" else None
+    return find_sharing(current_launch(run.engine), run.training_task(), strategy, run.workers, run.batch, device)
 
 
 def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
