@@ -300,8 +300,12 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
-    def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
-        """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`."""
+    def average(self, tensors: Mapping[str, Tensor], *, only_main: bool = False) -> dict[str, Tensor] | None:
+        """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`.
+
+        Args:
+            only_main: Whether to return the values of the main node's first replica instead.
+        """
 
     @abstractmethod
     def set_finding(self, finding: Sharing, speed: float | None = None) -> None:
@@ -354,6 +358,7 @@ class ElasticNode(ABC):
         Args:
             finish_strategy: Runs the strategy's last rounds.
             averages_buffers: On the main node, whether buffers such as batch-norm statistics become the nodes' mean.
+                Otherwise all get those of its first replica.
         """
 
     @abstractmethod

@@ -8,8 +8,8 @@ learn of it in that step, and the engine ends them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -213,8 +213,18 @@ class TaskWorker(HookedWorker):
 
     @repeatable_hook  # if the strategy's is; see `_trace_forward`
     def _on_grad_ready(self, parameter: Any) -> None:
-        if self._backward.in_last_microbatch:  # earlier micro-batches only accumulate
+        # Earlier micro-batches only accumulate.
+        if self._backward.in_last_microbatch and not self._backward.is_extra_pass:
             self.step_hooks.on_grad_ready(parameter, last=True)
+
+    @contextmanager
+    def extra_passes(self) -> Iterator[None]:
+        """Hide the backward passes of this block from the strategy. Use it between steps, and leave no gradients."""
+        self._backward.is_extra_pass = True
+        try:
+            yield
+        finally:
+            self._backward.is_extra_pass = False
 
     def has_overflow(self) -> bool:
         return self._backward.has_overflow()

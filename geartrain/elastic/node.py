@@ -409,12 +409,14 @@ class Node(ElasticNode):
     def all_gather(self, value: Any) -> list[Any] | None:
         return self._rounds.gather("gather", value)
 
-    def average(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+    def average(self, tensors: Mapping[str, Tensor], *, only_main: bool = False) -> dict[str, Tensor] | None:
         if not any(self._workers.share(bool(tensors))):
             return {}
-        return self._rounds.run("average", partial(self._average, tensors))
+        return self._rounds.run("average", partial(self._average, tensors, only_main))
 
-    def _average(self, tensors: Mapping[str, Tensor], members: Members) -> dict[str, Tensor]:
+    def _average(self, tensors: Mapping[str, Tensor], only_main: bool, members: Members) -> dict[str, Tensor]:
+        if only_main:
+            return average_differing(tensors, float(members.group.rank() == 0), members.group)
         assignment = self._position.assignment
         fraction = 0.0 if assignment is None else assignment.fraction  # without a share, its statistics are outdated
         return average_differing(tensors, max(fraction, _STANDBY_WEIGHT) / len(self._session.shards), members.group)
@@ -473,8 +475,8 @@ class Node(ElasticNode):
             if choices is not None:
                 finish_strategy()
                 has_finished_strategy = True
-                buffers = self._buffers() if choices[0] else {}
-                self._loop.load_tensors(self._rounds.run("end", partial(self._average, buffers), ends_job=True) or {})
+                agree = partial(self._average, self._buffers(), not choices[0])
+                self._loop.load_tensors(self._rounds.run("end", agree, ends_job=True) or {})
         if self.is_main and position.has_left and self._own_record.is_finished:  # it was only serving other nodes
             position.has_left = False
             position.failure = None

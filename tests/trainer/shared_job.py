@@ -16,6 +16,7 @@ from torch.nn import functional as F
 from torch.utils.data import IterableDataset, TensorDataset
 
 import geartrain as gt
+from geartrain.core.task.parameter_watch import FORWARD_GUARD
 from tests.job_server import start_server
 
 SIZE = 96
@@ -109,6 +110,7 @@ class Node:
     joins_at: int = 0
     fails_at: int | None = None
     is_killed: bool = False
+    error: str = "planned failure"
     options: dict = field(default_factory=dict)
     task_options: dict = field(default_factory=dict)
 
@@ -142,12 +144,17 @@ class _Script(gt.Callback):
             self.pause += 0.2
             time.sleep(self.pause)
 
+    def on_standby(self, metrics):
+        self.progress[self.index] = max(1, self.progress[self.index])
+
     def on_log(self, metrics):
         self.logged.append(metrics)
 
     def forward(self, indices):
         node = self.nodes[self.index]
         if not torch.is_grad_enabled() or indices.is_meta:
+            return
+        if FORWARD_GUARD.get() is None:  # a test or an audit
             return
         self.pending.append(indices.tolist())
         time.sleep(node.seconds_per_sample * len(indices))
@@ -215,8 +222,11 @@ def run_job(folder, nodes, loss=token_loss, task_options=None, min_nodes=1, **op
             for process in processes:
                 process.kill()
                 process.join()
-    outcomes = [torch.load(path, weights_only=False) for path in paths if path.exists()]
-    errors = [outcome for outcome in outcomes if isinstance(outcome, str) and "planned failure" not in outcome]
+    by_node = [
+        (node, torch.load(path, weights_only=False)) for node, path in zip(nodes, paths, strict=True) if path.exists()
+    ]
+    outcomes = [outcome for _, outcome in by_node]
+    errors = [outcome for node, outcome in by_node if isinstance(outcome, str) and node.error not in outcome]
     assert not errors, "\n".join(errors)
     assert [process.exitcode for process in processes] == [0] * len(nodes)
     return [outcome for outcome in outcomes if not isinstance(outcome, str)]

@@ -46,6 +46,7 @@ class TaskBackward(Stateful):
         after_microbatch: Called by `accumulate` after each backward pass, with the factor that scaled its loss.
         min_loss_scale: At this scale and below, a non-finite gradient is no overflow, and reaches the strategy.
         in_last_microbatch: False while gradients only accumulate, and so must not be sent.
+        is_extra_pass: True during a pass of a test, whose loss is not scaled, and whose gradients are never sent.
         microbatch_sizes: If set, they replace `num_microbatches`.
         allows_fewer_microbatches: Whether a batch may have fewer samples than `num_microbatches`.
         waiting: Returns the context in which a step waits for the group's item count.
@@ -71,6 +72,7 @@ class TaskBackward(Stateful):
         self.after_microbatch: Callable[[float | Tensor], None] = lambda weight: None
         self.min_loss_scale = 0.0
         self.in_last_microbatch = True
+        self.is_extra_pass = False
         self.microbatch_sizes: Sequence[int] | None = None
         self.allows_fewer_microbatches = False
         self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -203,6 +205,8 @@ class TaskBackward(Stateful):
     def _unscale_gradient(self, gradient: Tensor) -> Tensor:
         """Divide a gradient by the float16 loss scale."""
         assert self.scaler is not None, "the hook is only registered with a scaler"
+        if self.is_extra_pass:
+            return gradient
         if gradient.is_sparse:
             rows = gradient.coalesce()
             values = self._unscale_gradient(rows.values())

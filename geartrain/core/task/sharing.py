@@ -137,8 +137,14 @@ def _first_test(task: Task, model: nn.Module, limit: int, *, watches_state: bool
 
     _fill_zeros(model)
     trials = TaskTrials(task, model)
-    test = SplitTest(divides=divides).first_test(trials.steps(tested_batch_size(model, limit)))
-    return trials.run(test, watches_state=watches_state)
+    size = tested_batch_size(model, limit)
+    while True:
+        try:
+            return trials.run(SplitTest(divides=divides).first_test(trials.steps(size)), watches_state=watches_state)
+        except torch.OutOfMemoryError:
+            if size == 2:
+                raise
+        size = tested_batch_size(model, size // 2)
 
 
 @torch.no_grad()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,6 +24,7 @@ from geartrain.core.verification.split import Trial
 
 _T = TypeVar("_T")
 
+_LOCK = threading.Lock()  # a `WatchedStep` changes settings of the whole process
 _FLOAT16_SCALE = 128.0  # keeps most gradients from underflowing. The training's own scale is often too large
 
 
@@ -52,13 +54,13 @@ class TaskTrials:
             yield [samples]
 
     def _read(self, source: DataSource, size: int, seed: int) -> Iterator[Sequence[Any]]:
-        def collated(data: Any) -> list[_Row]:
-            return _rows(Batch(data, size, split_fn=source.split_batch))
+        def collated(data: Any, count: int = size) -> list[_Row]:
+            return _rows(Batch(data, count, split_fn=source.split_batch))
 
         if source.size is None:
-            for samples in source.stream_samples(size):
-                if len(samples) == size:
-                    yield samples if source.split_batch is None else collated(source.collate(samples))
+            for index, samples in enumerate(source.stream_samples(size)):
+                if len(samples) == size or index == 0:
+                    yield samples if source.split_batch is None else collated(source.collate(samples), len(samples))
             return
         generator = torch.Generator().manual_seed(seed)
         while True:  # at random, since the data may be sorted by class
@@ -91,7 +93,7 @@ class TaskTrials:
         parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
         scale = _FLOAT16_SCALE if self._task.autocast is torch.float16 else 1.0
         self._model.zero_grad()
-        with torch.enable_grad(), loss_group(None), weighting_parts(None):
+        with _LOCK, torch.enable_grad(), loss_group(None), weighting_parts(None):
             step = WatchedStep(self._model, parameters, conditions, seed=seed)
             try:
                 loss = self._task.compute_loss(self._model, load().to(parameters[0].device))

@@ -9,6 +9,7 @@ from geartrain.common.input_files import validate_data
 from geartrain.common.job_record import JobSpec
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
+from geartrain.common.sharing import Sharing
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
 from geartrain.core.task.definition import Task, data_sources
 
@@ -21,6 +22,7 @@ class ElasticConfig:
         invite, timeout, is_main: The arguments of `join_job`.
         micro_batch: The most samples in a forward pass of one of this node's workers.
         recipe: The result of `describe_task`.
+        finding: That of `first_finding`.
     """
 
     invite: str = field(repr=False)
@@ -28,6 +30,7 @@ class ElasticConfig:
     is_main: bool = False
     micro_batch: int | None = None
     recipe: Recipe = field(default_factory=dict, repr=False)
+    finding: Sharing | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,22 +16,28 @@ from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, Report
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
+from geartrain.common.sharing import AuditReport, Division, Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, Work
 from geartrain.core.membership import RepeatStep
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources
+from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.job_batches import JobBatches
+from geartrain.core.task.loss import PartWeighting, weighting_parts
+from geartrain.core.task.sharing import BY_SAMPLES, MIN_TESTED_SAMPLES, cheapest_weighting, declared_sharing
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import ComputedGradients, HookedWorker
+from geartrain.core.verification.split import MIN_PART_WITH_BATCH_NORM
 from geartrain.core.worker import StepResult
 from geartrain.elastic.local_data import identify_local_data
 from geartrain.trainer.callbacks import StepMetrics
 from geartrain.trainer.loop.elastic_config import ElasticConfig, JobSettings
 from geartrain.trainer.loop.job_history import JobHistory
 from geartrain.trainer.loop.moving_average import MovingAverage
-from geartrain.trainer.loop.node_share import ShareSplitter
+from geartrain.trainer.loop.node_audit import TaskAudit
+from geartrain.trainer.loop.node_share import ShareSplitter, WorkerShare, is_coupled
 from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import Rounds
@@ -68,6 +74,7 @@ def describe_job(
         evaluate_last_step=reporter.targets.evaluate_last_step,
         checkpoint_every=0 if reporter.checkpoints is None else reporter.checkpoints.every,
     )
+    microbatch = min(splitter.max_size, training.batch)
     return JobSpec(
         name=task.name,
         strategy=str(training.strategy),
@@ -75,7 +82,9 @@ def describe_job(
         recipe=recipe,
         settings=vars(settings),
         batch=training.batch,
-        microbatch=splitter.coupled_microbatch,
+        loader_batch=microbatch,
+        microbatch=microbatch if task.coupled_loss else None,
+        is_audited=isinstance(worker, TaskWorker) and not task.local_data,
         steps=training.steps,
         steps_per_epoch=steps_per_epoch,
         repeats_steps=worker.step_hooks.sums_gradients,
@@ -197,6 +206,7 @@ class ElasticWorkSource(WorkSource):
         super().__init__(training.steps, worker, batches, rounds)
         self._ctx = ctx
         self._batch = training.batch
+        self._task = training.task
         self._worker = worker
         self._job_batches = batches
         self._splitter = splitter
@@ -214,8 +224,17 @@ class ElasticWorkSource(WorkSource):
         source = data_sources(training.task).get("train_data")
         if training.task.local_data and source is not None:
             data_id = identify_local_data(source.dataset if source.size is not None else None)
+        self._finding = config.finding or declared_sharing(training.task)
+        has_statistics = not training.task.local_data and any(
+            is_batch_norm(module) and module.training for module in worker.model.modules()
+        )
+        if has_statistics and not config.is_main:  # a declaration says nothing about them
+            reason = f"with batch norm, each node needs at least {MIN_PART_WITH_BATCH_NORM} samples of a batch"
+            self._finding = Sharing(min_part=MIN_PART_WITH_BATCH_NORM, reason=reason).narrow(self._finding or Sharing())
         capacity = NodeCapacity(
             min_share=splitter.min_share,
+            max_microbatch=splitter.limit,
+            needs_share=has_statistics and config.is_main,  # its statistics are those of the final model
             prefetch_steps=batches.prefetch_steps,
             local_samples=batches.local_samples,
             data_id=data_id,
@@ -230,6 +249,8 @@ class ElasticWorkSource(WorkSource):
         )
         assert ctx.elastic is not None, "the context has joined a job"
         self._node = ctx.elastic
+        self._audit = TaskAudit(training.task, worker, self._node, ctx.seed) if isinstance(worker, TaskWorker) else None
+        self._audit_report: tuple[int, AuditReport] | None = None  # with its step
         self._error: Exception | None = None
         worker.on_gradients = self._report_gradients
 
@@ -242,6 +263,16 @@ class ElasticWorkSource(WorkSource):
         assert self._node.record is not None, "this node has had an assignment"
         return self._node.record
 
+    @property
+    def _sharing(self) -> Sharing:
+        """The record lacks what the main node has found out after it ran out of memory."""
+        sharing = self._record.sharing
+        return sharing.narrow(self._finding) if self._node.is_main and self._finding is not None else sharing
+
+    @property
+    def _microbatch(self) -> int:
+        return self._record.spec.loader_batch or self._batch
+
     def fail(self, error: Exception) -> None:
         """Make the whole node leave the job, because this worker has raised `error`. Its round is not committed."""
         self._error = self._error or error
@@ -251,6 +282,10 @@ class ElasticWorkSource(WorkSource):
 
     def start(self, first_step: int) -> None:
         super().start(first_step)
+        if self._finding is not None:
+            self._node.set_finding(self._finding)
+        if self._audit is not None and self._setup.spec.is_audited and self._ctx.rank == 0 and not self._node.is_main:
+            self._audit.note_initial_gradient(self._splitter.max_size)
         self._node.begin(self._state, replace(self._setup, step=first_step))
 
     def has_work(self) -> bool:
@@ -265,6 +300,8 @@ class ElasticWorkSource(WorkSource):
     def get_work(self) -> StepInput:
         assignment = self._assignment
         record = self._record
+        if self._node.is_audit_due and not self._is_audit_step:  # a repeated step has had its audit
+            self._audit_report = (assignment.step, self._begin_audit(record))
         self._follow_main_node(record.spec)
         self._weigh_local_data(record)
         self.job_history.add_events(record)
@@ -277,13 +314,39 @@ class ElasticWorkSource(WorkSource):
             return StepInput(step=assignment.step, batches=None, is_member=True)
         return replace(super().get_work(), train=self._train)
 
+    @property
+    def _is_audit_step(self) -> bool:
+        return self._audit_report is not None and self._audit_report[0] == self._assignment.step
+
+    def _begin_audit(self, record: JobRecord) -> AuditReport:
+        """The first worker of each node computes the audit's pass."""
+        node = self._node
+        step = self._assignment.step
+        audit = self._audit if self._ctx.rank == 0 else None
+        self._apply_last_mean()
+        plan, tensors, report = None, dict[str, Tensor](), AuditReport()
+        if audit is not None and node.is_main:
+            with node.busy():
+                plan, tensors, report = audit.plan(record, step)
+        plan, tensors = node.begin_audit(plan, tensors) or (None, {})
+        if audit is None or node.is_main or plan is None:
+            return report
+        try:
+            with node.busy():
+                return audit.check(record, step, plan, tensors)
+        except Exception as error:
+            self.fail(error)
+            return report
+
+    def _apply_last_mean(self) -> None:
+        if (look_ahead := self._worker.step_hooks.look_ahead) is not None:
+            look_ahead.apply_last_mean()
+
     def _follow_main_node(self, spec: JobSpec) -> None:
         """A restarted main node may have another length, and evaluate at other steps."""
         settings = JobSettings.of(spec)
         assert spec.steps is not None, "a task has a length"
         self._reporter.set_schedule(spec.steps, settings.evaluate_every, settings.evaluate_last_step)
-        if spec.microbatch is not None:
-            self._splitter.check_unit(spec.microbatch)
         look_ahead = self._worker.step_hooks.look_ahead
         is_saved = settings.checkpoint_every > 0 and (self._assignment.step + 1) % settings.checkpoint_every == 0
         if look_ahead is not None and is_saved:  # only the main node saves, but all must take the same updates
@@ -307,22 +370,39 @@ class ElasticWorkSource(WorkSource):
     def _select_samples(self) -> bool:
         """Point the loader and the worker at this worker's part of the step. Return whether it has any samples."""
         assignment = self._assignment
-        unit = self._record.spec.microbatch
-        share = self._splitter.split(assignment.step, range(assignment.start, assignment.stop), unit)
+        share = self._split(assignment.step, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
         self._worker.microbatch_sizes = share.microbatch_sizes
 
         def planned_positions(step: int) -> range:
-            return self._splitter.split(step, self._record.share(self._node.id, step), unit).positions
+            record = self._record.at_step(step)
+            return self._split(step, record.share(self._node.id, step), is_whole=record.are_shares_whole).positions
 
         self._job_batches.select(assignment.step, share.positions, planned_positions)
         return bool(share.positions)
+
+    def _split(self, step: int, positions: range, *, is_whole: bool) -> WorkerShare:
+        """A node divides even whole micro-batches as it likes, unless that changes the loss or the batch statistics."""
+        splitter = self._splitter
+        sharing = self._sharing
+        unit = None
+        if positions and is_coupled(sharing):
+            unit = self._microbatch
+            splitter.check_unit(unit, sharing.reason)
+        elif sharing.min_part > 1 and 0 < len(positions) < self._batch:
+            if is_whole and splitter.can_keep_whole(len(positions), self._microbatch):
+                unit = self._microbatch
+            elif not is_whole and not self._node.is_main:
+                splitter.check_part(sharing.min_part)
+        return splitter.split(step, positions, unit)
 
     def _train(self, batches: Batches) -> StepResult:
         """Run `Worker.step`, with smaller micro-batches for as long as the device runs out of memory."""
         while True:
             self._phase = _Phase.COMPUTING
             try:
-                self._result = self._worker.step(batches)
+                self._test_halved_microbatch()
+                with weighting_parts(PartWeighting(cheapest_weighting(self._sharing), self._batch)):
+                    self._result = self._worker.step(batches)
                 self._phase = _Phase.UPDATED
                 return self._result
             except torch.OutOfMemoryError:
@@ -332,9 +412,22 @@ class ElasticWorkSource(WorkSource):
             self._worker.discard_gradients()
             self._select_samples()
 
+    def _test_halved_microbatch(self) -> None:
+        """A main node that has trained alone, in a single pass, has had no reason to test its loss."""
+        if not self._splitter.has_halved or self._sharing != Sharing() or self._audit is None:
+            return
+        finding = self._audit.test_split(min(self._splitter.max_size, MIN_TESTED_SAMPLES))
+        if is_coupled(finding):
+            raise RunError(
+                "the batch does not fit in memory, and {}\n  give a smaller {}, or Task(coupled_loss=False)",
+                finding.reason,
+                Option("micro_batch"),
+            )
+        self._finding = finding if finding.division is Division.PARTS else BY_SAMPLES
+
     def _halve_microbatch(self) -> bool:
         size = max(self._worker.microbatch_sizes or [0])
-        if self._record.spec.microbatch is not None or not self._splitter.limit_to_half_of(size):
+        if is_coupled(self._sharing) or not self._splitter.limit_to_half_of(size):
             return False
         logger.warning(
             "Step %d ran out of memory with %d samples at once; continuing with micro-batches of at most %d",
@@ -375,6 +468,12 @@ class ElasticWorkSource(WorkSource):
 
     def commit(self, work: StepInput) -> None:
         self._node.end_step()
+        if self._audit_report is not None and self._is_audit_step:
+            self._apply_last_mean()
+            self._node.end_audit(self._audit_report[1])
+            if self._audit is not None:
+                self._audit.review(self._record)
+        self._audit_report = None
         super().commit(work)
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
@@ -438,7 +537,7 @@ class ElasticWorkSource(WorkSource):
             raise RunError(f"this node has left the job after step {step}: {failure}", step=step)
 
     def finish(self, finish_strategy: Callable[[], None]) -> bool:
-        self._node.finish(finish_strategy)
+        self._node.finish(finish_strategy, averages_buffers=self._task.local_data)
         has_final_model = self._node.final_step is not None
         if self._node.record is not None:
             self.job_history.add_events(self._node.record)
@@ -462,9 +561,9 @@ class ElasticWorkSource(WorkSource):
                 f"this node ran out of memory, and continued with micro-batches of {self._splitter.max_size}; "
                 "micro_batch sets that size from the start"
             )
-        if record.spec.microbatch is not None:
+        if self._sharing.division is Division.WHOLE:
             notes.append(
-                f"the loss couples its samples, so nodes got whole micro-batches of {record.spec.microbatch}; "
+                f"{self._sharing.reason}, so nodes got whole micro-batches of {self._microbatch}; "
                 "micro_batch sets that size"
             )
         if record.dropped_samples > 0:

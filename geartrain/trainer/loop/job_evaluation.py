@@ -66,7 +66,7 @@ class JobEvaluator(Evaluator):
         worker.pause()
         worker.apply_pending_updates()
         assert isinstance(worker, HookedWorker), "only those can join"
-        if not self._run_model.average_buffers_over_nodes(self._node):
+        if not self._run_model.use_job_buffers(self._node):
             return
         metrics = self._evaluate_together(has_same_model=self._agree_on_weights(worker))
         if metrics is not None:

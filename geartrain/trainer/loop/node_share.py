@@ -8,13 +8,40 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.common.sharing import Division, Sharing
 from geartrain.core.context import Context
 from geartrain.core.splits import share_ranges, split_into_microbatches
-from geartrain.core.task.splitting import has_coupled_loss, min_microbatch_size
+from geartrain.core.strategy import Strategy
+from geartrain.core.task.definition import Task
+from geartrain.core.task.sharing import declared_sharing, node_sharing
+from geartrain.core.task.splitting import min_microbatch_size
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import HookedWorker
 from geartrain.elastic.shares import Capacity, divide
+from geartrain.runtime.launch.launch import LaunchedJob
+from geartrain.trainer.loop.elastic_config import ElasticConfig
+from geartrain.trainer.loop.fixed_sharing import on_first_process, pass_size
 from geartrain.trainer.loop.settings import TrainingSettings
+
+
+def first_finding(
+    launch: LaunchedJob, config: ElasticConfig, task: Task, strategy: Strategy, workers: int, batch: int, device: str
+) -> Sharing | None:
+    """Test the task before this node joins. All its processes call this.
+
+    The main node tests only the loss, and only if it divides its batches even when it is alone.
+    """
+    limit = min(config.micro_batch or pass_size(strategy, workers, batch), batch)
+    if config.is_main and limit == batch and not strategy.may_use_microbatches(workers):
+        return declared_sharing(task)
+    watches_state = not (config.is_main or task.local_data)
+    own_device = None if strategy.splits_model else device
+    return on_first_process(launch, lambda: node_sharing(task, limit, own_device, watches_state=watches_state))
+
+
+def is_coupled(sharing: Sharing) -> bool:
+    """Return whether no weighting makes the parts of a micro-batch add up."""
+    return sharing.division is Division.WHOLE or not sharing.weightings
 
 
 @dataclass(frozen=True)
@@ -37,7 +64,6 @@ class ShareSplitter:
         min_share: The fewest samples with which all the node's workers can take a step.
         max_size: The most samples in a micro-batch.
         has_halved: Whether that has been lowered for lack of memory.
-        coupled_microbatch: The micro-batch size that this node proposes for a coupled loss, or None for another loss.
 
     Raises:
         ConfigurationError: If `micro_batch` does not suit the model or the strategy.
@@ -71,14 +97,28 @@ class ShareSplitter:
                 Option("micro_batch"),
             )
 
-        is_coupled = training.task.coupled_loss
-        if self._holds_replica:
-            is_coupled = has_coupled_loss(training.task, worker.model)
-        self.coupled_microbatch = min(self.max_size, training.batch) if is_coupled else None
+    @property
+    def limit(self) -> int | None:
+        """The most samples that a worker can compute at once, if the user or a lack of memory has set a limit."""
+        return self.max_size if self._given_size or self.has_halved else None
 
-    def check_unit(self, unit: int) -> None:
+    def check_part(self, min_part: int) -> None:
+        """Raise `ConfigurationError` if this node's micro-batches are too small for batch norm."""
+        if self._given_size is not None and self._given_size < min_part:
+            raise ConfigurationError(
+                "with batch norm, a node computes at least {} samples at once, but this one has {}",
+                min_part,
+                Option("micro_batch", self._given_size),
+            )
+
+    def can_keep_whole(self, node_share: int, unit: int) -> bool:
+        """Return whether whole micro-batches of `unit` give each worker enough samples, also in its last one."""
+        has_enough = math.ceil(node_share / unit) >= self._num_shards and (node_share % unit or unit) >= self._min_size
+        return self._holds_replica and has_enough and unit <= (self.limit or unit)
+
+    def check_unit(self, unit: int, reason: str) -> None:
         """Raise `ConfigurationError` unless this node can run the job's whole micro-batches of `unit` samples."""
-        reason = f"the loss couples the samples of a micro-batch, which has {unit} in this job"
+        reason = f"{reason}, so the job's micro-batches of {unit} samples must stay whole"
         num_units = math.ceil(self._training.batch / unit)
         if not self._holds_replica:
             raise ConfigurationError(
@@ -111,7 +151,7 @@ class ShareSplitter:
         return True
 
     def split(self, step: int, node_positions: range, unit: int | None) -> WorkerShare:
-        """Return this worker's part of the node's positions. `unit` is the job's micro-batch of a coupled loss."""
+        """Return this worker's part of the node's positions. With `unit`, its micro-batches stay whole."""
         node_share = len(node_positions)
         if node_share == 0:
             return WorkerShare(range(0), [])

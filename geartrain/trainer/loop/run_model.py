@@ -152,12 +152,15 @@ class RunModel:
             with self.as_averaged_weights():
                 self._worker.prepare_evaluation()
 
-    def average_buffers_over_nodes(self, node: ElasticNode) -> bool:
-        """Use the mean of the nodes' buffers until `forget_job_mean`. Return False if this node has dropped out."""
+    def use_job_buffers(self, node: ElasticNode) -> bool:
+        """Use the job's buffers until `forget_job_mean`. Return False if this node has dropped out.
+
+        They are the main node's, or with local data the mean of all nodes'.
+        """
         names = _buffer_names(self._worker.model)
         state = self._worker.averaged_state_dict()
         own = {name: local_tensor(value) for name, value in state.items() if name in names and _can_average(value)}
-        mean = node.average(own)
+        mean = node.average(own, only_main=not self._task.local_data)
         if mean is None:
             return False
         self._job_mean = {name: as_dtensor_like(tensor, state[name]) for name, tensor in mean.items()}

@@ -33,6 +33,7 @@ from geartrain.runtime.launch.watchdog.deadline import parse_timeout
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.trainer.loop.elastic_config import ElasticConfig
 from geartrain.trainer.loop.fixed_sharing import find_sharing
+from geartrain.trainer.loop.node_share import first_finding
 from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.arguments import format_task
 from geartrain.trainer.run.backend import Backend
@@ -106,6 +107,10 @@ def prepare(
     if may_split_model and elastic is not None:  # there, it has only chosen the layout
         with _or_fixed_job(run, options, ConfigurationError):
             _check_memory(unchecked_copy(run, strategy=strategy), options, task)
+    if elastic is not None:
+        device = select_device(options.device, run.workers)
+        finding = first_finding(current_launch(), elastic, task, strategy, run.workers, run.batch, device)
+        elastic = replace(elastic, finding=finding)
     if checkpoints is not None:
         checkpoints = replace(checkpoints, active_ranks=resolution.active_ranks, forecast=resolution.forecast)
     if startup.checkpoint and startup.resumes_own_state and startup.checkpoint.active_ranks != resolution.active_ranks:
@@ -170,7 +175,7 @@ def prepare(
 
 def sharing_of_run(run: BaseRun, options: RunOptions, strategy: Strategy) -> Sharing:
     """Return how the workers may divide a batch under `strategy`. The first call for a task may run the split test."""
-    if run.task is None or options.join is not None:  # the nodes of an elastic job test their own replicas
+    if run.task is None or options.join is not None:  # see `first_finding`
         return BY_SAMPLES
     device = select_device(options.device, run.workers) if run.engine == "real" else None
     return find_sharing(current_launch(run.engine), run.training_task(), strategy, run.workers, run.batch, device)

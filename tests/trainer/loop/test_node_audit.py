@@ -1,0 +1,116 @@
+"""A node helps with a task only with work that has been verified. Every node is a process on a real server."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import geartrain as gt
+from tests.trainer.shared_job import (
+    BATCH,
+    INPUTS,
+    Model,
+    Node,
+    assert_same_parameters,
+    global_batches,
+    make_task,
+    mean_loss,
+    plain_loop,
+    run_job,
+    token_loss,
+)
+
+pytestmark = pytest.mark.extended
+
+STEPS = 12
+
+
+def trained_samples(outcome):
+    return sum(len(indices) for _, indices in outcome.passes)
+
+
+def uncounted_loss(model, indices):
+    return token_loss(model, indices)[0]
+
+
+def summed_loss(model, indices):
+    return mean_loss(model, indices) * len(indices) / 4
+
+
+@pytest.mark.parametrize(("loss", "micro_batch"), [(uncounted_loss, None), (summed_loss, 5)])
+def test_a_loss_needs_no_declaration(tmp_path, loss, micro_batch):
+    nodes = [Node(0.002, options={"micro_batch": micro_batch}), Node(0.002, joins_at=2)]
+    main, other = run_job(tmp_path, nodes, loss, steps=STEPS)
+    model, losses = plain_loop(global_batches(STEPS), loss)
+    assert_same_parameters(main.weights, model)
+    assert main.quality.losses == pytest.approx(losses, rel=1e-5)
+    assert trained_samples(other) > BATCH
+
+
+class OtherCode(Model):
+    """Its recipe is that of `Model`, since it differs only in training."""
+
+    def forward(self, indices):
+        return super().forward(indices) * (1.1 if self.training else 1)
+
+
+def test_a_node_that_computes_something_else_is_removed(tmp_path):
+    nodes = [Node(0.002), Node(0.002, task_options={"model": OtherCode}, error="instead of")]
+    [main] = run_job(tmp_path, nodes, mean_loss, steps=STEPS)
+    assert_same_parameters(main.weights, plain_loop(global_batches(STEPS), mean_loss)[0])
+    assert "evicted" in [event["kind"] for event in main.events]
+
+
+class Centered(Model):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(4, dtype=torch.float64))
+
+    def forward(self, indices):
+        outputs = super().forward(indices) - self.center
+        if self.training:
+            self.center.lerp_(outputs.detach().mean(0), 0.1)
+        return outputs
+
+
+class Normalized(Model):
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(4, dtype=torch.float64)
+
+    def forward(self, indices):
+        return self.norm(super().forward(indices))
+
+
+@pytest.mark.parametrize("model", [Centered, Normalized])
+def test_the_main_node_trains_alone_if_a_part_would_change_the_state(tmp_path, model):
+    main, other = run_job(tmp_path, [Node(0.002), Node()], mean_loss, {"model": model}, min_nodes=2, steps=STEPS)
+    alone = gt.train(make_task(mean_loss, model=model), batch=BATCH, steps=STEPS, device="cpu")
+    torch.testing.assert_close(main.weights, alone.model.state_dict())
+    torch.testing.assert_close(other.weights, main.weights)
+    assert "unshareable" in [event["kind"] for event in main.events]
+
+
+def test_batch_norm_gets_whole_microbatches_and_keeps_the_statistics_of_the_main_node(tmp_path):
+    nodes = [Node(0.002), Node(0.002)]
+    main, other = run_job(tmp_path, nodes, mean_loss, {"model": Normalized}, min_nodes=2, steps=STEPS, micro_batch=4)
+    options = {"strategy": "ddp:num_microbatches=3", "batch": BATCH, "steps": STEPS, "device": "cpu"}
+    assert_same_parameters(main.weights, gt.train(make_task(mean_loss, model=Normalized), **options).model)
+    assert trained_samples(other) > BATCH
+    assert main.weights["norm.num_batches_tracked"] == len(main.passes)
+    torch.testing.assert_close(other.weights["norm.running_mean"], main.weights["norm.running_mean"], rtol=0, atol=0)
+
+
+def test_a_loss_that_couples_its_samples_later_is_no_longer_divided(tmp_path):
+    def loss(model, indices):
+        outputs = model(indices)
+        has_warmed_up = model.uses[0] >= 10
+        return F.mse_loss(outputs, INPUTS[indices].flip(1)) + has_warmed_up * outputs.mean(0).square().sum()
+
+    def count(model, step):
+        model.uses += 1
+
+    main, _ = run_job(tmp_path, [Node(0.001), Node(0.001)], loss, {"after_step": count}, min_nodes=2, steps=40)
+    assert main.logged[5].num_nodes == 2
+    assert "unshareable" in [event["kind"] for event in main.events]
+    assert [len(indices) for step, indices in main.passes if step == 40] == [BATCH]
