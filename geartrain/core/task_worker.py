@@ -53,6 +53,7 @@ class TaskWorker(HookedWorker):
 
     Attributes:
         on_close: Called at the end of `close`.
+        added_microbatches: The next step adds their gradients to its own, and keeps its weight among the workers.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class TaskWorker(HookedWorker):
         self._task = task
         self.next_batch = next_batch
         self.on_close: Callable[[], None] = lambda: None
+        self.added_microbatches: Sequence[Batch] = ()
         are_replicas_equal = False
         if model is None:
             model = take_initial_model(task, ctx.seed).to(ctx.device)
@@ -168,9 +170,10 @@ class TaskWorker(HookedWorker):
         else:
             self._batch_weight = batch.weight  # the strategy decides whether to apply it
             batch = replace(batch, weight=1.0)
+        added = [each.to(self._ctx.device) for each in self.added_microbatches]
         try:
             with self._trace_forward("step"):
-                loss = self._backward.accumulate(batch, self._compute_loss, signal)
+                loss = self._backward.accumulate(batch, self._compute_loss, signal, added)
         except _StepAbandoned:
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
@@ -182,6 +185,10 @@ class TaskWorker(HookedWorker):
 
     def discard_step(self) -> None:
         self._backward.discard()
+        self.added_microbatches = ()
+
+    def _after_update(self) -> None:
+        self.added_microbatches = ()
 
     def _release_gradients(self) -> None:
         self._batch = None

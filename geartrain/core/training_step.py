@@ -21,6 +21,7 @@ from geartrain.core.context import Context
 from geartrain.core.deferred_read import DeferredRead
 from geartrain.core.gradients.buckets import clear_unused_gradients
 from geartrain.core.hooks import StepHooks
+from geartrain.core.membership import RepeatStep
 from geartrain.core.optim.optimizer_step import OptimizerStep
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.worker import StepResult, Worker
@@ -63,12 +64,14 @@ class HookedWorker(Worker):
         microbatch_sizes: If the loop sets them, they replace the strategy's `num_microbatches`.
         allows_fewer_microbatches: Whether a batch may have fewer samples than `num_microbatches`.
         on_gradients: If the loop sets it, the step is timed, and this is called before it waits for other workers.
+        is_step_void: If the loop sets it and it holds after the exchange, the step ends with `RepeatStep`.
     """
 
     step_hooks: StepHooks
     microbatch_sizes: Sequence[int] | None = None
     allows_fewer_microbatches = False
     on_gradients: Callable[[ComputedGradients], None] | None = None
+    is_step_void: Callable[[], bool] | None = None
     can_defer_reads = True
     _ctx: Context
     _optimizer: OptimizerStep
@@ -131,6 +134,9 @@ class HookedWorker(Worker):
 
         # DDP waits for its all-reduces here. From now on, `.grad` holds the gradient that this worker will apply.
         hooks.after_backward()
+        if self.is_step_void is not None and self.is_step_void():
+            hooks.after_step()
+            raise RepeatStep
 
         # With float16, this is a collective. It must not come earlier: until `after_backward`, ranks may have started
         # different numbers of all-reduces, and collectives are matched by their order.
@@ -180,6 +186,8 @@ class HookedWorker(Worker):
 
         optimizer.zero_grad()
         self.step_hooks.skip_step(clip_and_update)
+        if self.is_step_void is not None and self.is_step_void():
+            raise RepeatStep
         optimizer.advance_lr_schedule()
         self._after_update()
         return has_updated or self.step_hooks.look_ahead is not None  # such hooks step the optimizer themselves

@@ -8,6 +8,7 @@ import math
 import threading
 from collections import defaultdict
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from unittest import mock
 
@@ -24,6 +25,7 @@ import geartrain as gt
 from geartrain.attach.guards import misuse
 from geartrain.checkpoint.files import checkpoint_path
 from geartrain.checkpoint.manager import CheckpointConfig
+from geartrain.core.task.parameter_watch import FORWARD_GUARD
 from geartrain.elastic.rounds import NodeRounds
 from geartrain.strategies import parse
 from geartrain.trainer.loop.elastic_config import ElasticConfig
@@ -151,7 +153,7 @@ class TaskNode(Node, gt.Callback):
         super().__init__(job, plan)
         strategy = parse(job.strategy)
         task = shared_job.make_task(
-            lambda model, indices: self.loss(model, indices, self.ctx.elastic.step),
+            self._task_loss,
             max_grad_norm=0.5,
             lr_scheduler=make_scheduler,
             after_step=self.after_step,
@@ -170,6 +172,17 @@ class TaskNode(Node, gt.Callback):
         )
         self._worker = self.ctx.bind(strategy, task)  # here, since all threads share the global generator
         self.model = self._worker.model
+        discard_step = self._worker.discard_step
+        self._worker.discard_step = lambda: (self.samples[self.ctx.elastic.step].clear(), discard_step())
+
+    def _task_loss(self, model, indices):
+        step = self.ctx.elastic.step
+        is_made_up = any(torch.equal(batch.data[0], indices) for batch in self._worker.added_microbatches)
+        if is_made_up:
+            self.made_up[step].add(tuple(indices.tolist()))
+        if is_made_up or FORWARD_GUARD.get() is None:  # or an audit
+            return shared_job.token_loss(model, indices)
+        return self.loss(model, indices, step)
 
     def on_step(self, step):
         self.end_step(step - 1, self._worker.step_hooks)
@@ -180,7 +193,9 @@ class TaskNode(Node, gt.Callback):
     def plain_weights(self, steps, pauses):
         model = shared_job.make_task().build_model(0)
         optimizer = shared_job.make_optimizer(model)
-        options = {"loss": plain_loss, "clip": clip, "pauses": pauses, "after_step": self.after_step}
+        loss = partial(plain_loss, size=lambda rows: LENGTHS[list(rows)].sum().item())
+        ahead = [(step, node.id) for step in self.job.repeated for node in self.job.nodes]
+        options = {"loss": loss, "clip": clip, "pauses": pauses, "after_step": self.after_step, "ahead": ahead}
         return plain.train(model, [optimizer], [make_scheduler(optimizer)], steps, **options)[-1]
 
 
@@ -227,13 +242,14 @@ class LoopNode(Node):
         model = shared_job.make_task().build_model(0)
         optimizers = make_optimizers(model)
         schedulers = [make_scheduler(optimizer) for optimizer in optimizers]
+        pauses = pauses | {step - 1 for step in self.job.repeated}
         return plain.train(model, optimizers, schedulers, steps, loss=plain_loss, clip=clip, pauses=pauses)[-1]
 
 
-def plain_loss(model, samples):
+def plain_loss(model, samples, size=len):
     indices, factor, *made_up = samples
     loss = factor * shared_job.token_loss(model, indices)[0]
-    return loss + sum(len(rows) / len(indices) * shared_job.token_loss(model, list(rows))[0] for rows in made_up)
+    return loss + sum(size(rows) / size(indices.tolist()) * shared_job.token_loss(model, list(rows))[0] for rows in made_up)
 
 
 class Job:
@@ -248,7 +264,7 @@ class Job:
         self.strategy = strategy
         self.checkpoints = checkpoints
         self._records = {}
-        self._repeated = set()
+        self.repeated = set()
         commit_round = NodeRounds._commit_round
 
         def commit_and_note(rounds, membership, *arguments):
@@ -256,7 +272,7 @@ class Job:
             if is_committed and rounds._session.options.is_main and membership.taken_report is not None:
                 record = rounds._position.record
                 if record.is_repeated:
-                    self._repeated.add(record.step)
+                    self.repeated.add(record.step)
                 else:
                     self._records[record.step - 1] = record
             return is_committed
@@ -270,7 +286,6 @@ class Job:
             for future in [in_thread(node.run) for node in self.nodes]:
                 future.result(PATIENCE)
         self.main = self.nodes[0]
-        self.main.pauses |= {step - 1 for step in self._repeated}
         self.record = self.main.ctx.elastic.record
         self.steps = [self._contributions(step, record) for step, record in sorted(self._records.items())]
 
@@ -311,7 +326,7 @@ def test_it_equals_the_plain_rule_across_joins_new_shares_and_a_lost_node(node_c
     job = Job(node_class, plans)
     job.check()
     assert [len(job.steps[step]) for step in (0, 8, 14)] == [1, 3, 2]
-    assert (job.record.dropped_samples == 0) == (node_class is LoopNode)
+    assert job.record.dropped_samples == 0
     assert not job.main.pauses & {10, 11, 12, 13}
 
 
@@ -332,8 +347,7 @@ PLANS = st.builds(
 def test_it_equals_the_plain_rule_whoever_joins_stands_by_or_fails(node_class, plans):
     job = Job(node_class, [replace(plans[0], joins_at=0, fails_at=None), *plans[1:]])
     job.check()
-    if not any(node.has_failed for node in job.nodes):
-        assert job.record.dropped_samples == 0
+    assert job.record.dropped_samples == 0
 
 
 @BOTH_LOOPS
@@ -382,10 +396,18 @@ def test_a_main_node_resumes_from_its_checkpoint(tmp_path, fails_at):
     assert second.record.dropped_samples == 0
 
 
-def test_a_nan_costs_its_node_two_shares_and_nothing_else():
+def test_the_main_node_makes_up_for_the_two_shares_that_a_nan_costs():
     job = Job(TaskNode, [Plan(), Plan(nan_at=4)], min_nodes=2)
     job.check()
     assert [len(step) for step in job.steps[3:7]] == [2, 1, 1, 2]
+    assert job.record.dropped_samples == 0
+
+
+@pytest.mark.parametrize("fails_at", [STEPS - 2, STEPS - 1])
+def test_a_task_loses_no_sample_in_its_last_steps(fails_at):
+    job = Job(TaskNode, [Plan(), Plan(), Plan(joins_at=2, fails_at=fails_at, is_killed=True)])
+    job.check()
+    assert job.record.dropped_samples == 0
 
 
 def test_an_overflow_on_one_node_skips_its_own_step_on_all():
@@ -399,7 +421,7 @@ def test_an_overflow_on_one_node_skips_its_own_step_on_all():
 def test_a_node_whose_weights_have_drifted_is_repaired(node_class):
     job = Job(node_class, [Plan(), Plan(drifts_at=2)], min_nodes=2)
     assert [event.kind for event in job.record.events if event.kind != "joined"] == ["repaired"]
-    assert job.record.dropped_samples == (0 if node_class is LoopNode else BATCH // 2)
+    assert job.record.dropped_samples == 0
 
 
 def test_the_main_node_computes_a_share_that_another_node_skips():

@@ -176,26 +176,35 @@ class TaskBackward(Stateful):
         return [batch] if count == 1 else batch.split(count)
 
     def accumulate(
-        self, batch: Batch, forward: Callable[[Batch], BatchLoss], signal: Callable[[Tensor], None] | None
+        self,
+        batch: Batch,
+        forward: Callable[[Batch], BatchLoss],
+        signal: Callable[[Tensor], None] | None,
+        added: Sequence[Batch] = (),
     ) -> BatchLoss:
         """Add the gradient of `batch.weight` times the mean loss to `.grad`, and return the detached loss.
 
         Args:
             forward: Computes the loss of a micro-batch.
             signal: Called before the last backward pass with 0, or with NaN if the loss is not finite.
+            added: Further micro-batches. Each of their items counts like one of `batch`, but the loss leaves them out.
         """
         losses = []
         microbatches = self.split(batch)
         for index, microbatch in enumerate(microbatches):
-            self.in_last_microbatch = index == len(microbatches) - 1
+            is_last = index == len(microbatches) - 1
+            self.in_last_microbatch = is_last and not added
             loss = forward(microbatch)
             losses.append(loss.detach())
-            if self.in_last_microbatch:
+            if is_last:
                 total = losses[0] if len(losses) == 1 else BatchLoss.combine(losses)
                 if signal is not None:
                     signal(total.mean - total.mean)  # unlike an `if`, this does not wait for the device
-            self.count_loss_items(loss, microbatch, last=self.in_last_microbatch)
+            self.count_loss_items(loss, microbatch, last=is_last)
             self.after_microbatch(self.backward(loss, microbatch, microbatch.weight))
+        for microbatch in added:
+            self.in_last_microbatch = microbatch is added[-1]
+            self.backward(forward(microbatch), microbatch, batch.weight * microbatch.num_samples / batch.num_samples)
         if self.scaler:
             self._loss = total.mean
             self._finite = None

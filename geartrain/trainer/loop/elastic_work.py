@@ -13,14 +13,13 @@ from torch import Tensor
 
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.common.errors import ConfigurationError, PreemptedError, RunError, describe_error
-from geartrain.common.job_record import JobRecord, JobSpec, Report
+from geartrain.common.job_record import JobRecord, JobSpec, Piece
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.sharing import AuditReport, Division, Sharing
 from geartrain.core.context import Context
-from geartrain.core.elastic import Assignment, Loop, LoopSetup, NodeCapacity, Work
+from geartrain.core.elastic import Assignment, LoopSetup, NodeCapacity, Work
 from geartrain.core.membership import RepeatStep
-from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources
 from geartrain.core.task.dry_run import is_batch_norm
@@ -35,6 +34,7 @@ from geartrain.elastic.local_data import identify_local_data
 from geartrain.trainer.callbacks import StepMetrics
 from geartrain.trainer.loop.elastic_config import ElasticConfig, JobSettings
 from geartrain.trainer.loop.job_history import JobHistory
+from geartrain.trainer.loop.lost_samples import LostSamples, OneBatch
 from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.node_audit import TaskAudit
 from geartrain.trainer.loop.node_share import ShareSplitter, WorkerShare, is_coupled
@@ -42,12 +42,10 @@ from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import Rounds
 from geartrain.trainer.loop.settings import TrainingSettings
+from geartrain.trainer.loop.task_loop_state import TaskLoopState
 from geartrain.trainer.loop.work import StepInput, WorkSource
 
 logger = logging.getLogger(__name__)
-
-_AVERAGE_PREFIX = "moving average of "
-_DISPLAY_SECONDS = 1.0
 
 
 def describe_job(
@@ -91,88 +89,6 @@ def describe_job(
     )
 
 
-class _TaskState(Loop):
-    """The built-in loop, as its node sees it.
-
-    Attributes:
-        history: The job's losses and events.
-    """
-
-    def __init__(
-        self,
-        worker: HookedWorker,
-        batches: JobBatches,
-        guard: ParameterGuard,
-        average: MovingAverage,
-        reporter: StepReporter,
-    ) -> None:
-        self._worker = worker
-        self._batches = batches
-        self._guard = guard
-        self._average = average
-        self._reporter = reporter
-        self._shown_time = 0.0
-        self.history = JobHistory()
-
-    def tensors(self) -> dict[str, Tensor]:
-        state = self._worker.model_state_dict()
-        for name, average in self._worker.averaged_weights.items():
-            state[_AVERAGE_PREFIX + name] = average
-        return {name: local_tensor(value) for name, value in state.items() if isinstance(value, Tensor)}
-
-    def load_tensors(self, values: Mapping[str, Tensor]) -> None:
-        if not self._worker.averaged_weights:  # they are created in a node's first step
-            self._create_averages(values)
-        super().load_tensors(values)
-
-    def _create_averages(self, values: Mapping[str, Tensor]) -> None:
-        current = self._worker.model_state_dict()
-        averages = {}
-        for key, value in values.items():
-            if key.startswith(_AVERAGE_PREFIX):
-                name = key.removeprefix(_AVERAGE_PREFIX)
-                averages[name] = torch.empty_like(current[name], dtype=value.dtype)
-        self._average.load(averages)
-
-    def shared_state_dict(self) -> dict[str, Any]:
-        return {
-            "schedule": self._worker.optimizer_step.schedule_state_dict(),
-            "lr_scale": self._worker.optimizer_step.lr_scale,
-            "guard": self._guard.state_dict(),
-            "stream": self._batches.state_dict() if self._batches.is_shared_stream else None,
-        }
-
-    def load_shared_state_dict(self, state: dict[str, Any]) -> None:
-        self._worker.optimizer_step.load_schedule_state_dict(state["schedule"])
-        self._worker.optimizer_step.lr_scale = state["lr_scale"]
-        self._guard.load_state_dict(state["guard"])
-        self.history = JobHistory()  # after a restart of the main node, the job repeats steps that it holds
-        if state["stream"] is not None:
-            self._batches.load_state_dict(state["stream"])
-
-    def complete_report(self, report: Report) -> Report:
-        return report.replace(has_overflow=self._worker.has_overflow())
-
-    def on_commit(self, record: JobRecord) -> None:
-        self.history.add_commit(record)
-
-    def skip_update(self) -> None:
-        self._worker.skip_update()
-
-    def on_standby(self, record: JobRecord) -> None:
-        if abs(record.time - self._shown_time) < _DISPLAY_SECONDS:
-            return
-        self._shown_time = record.time
-        metrics = StepMetrics(
-            step=record.step,
-            loss=record.loss,
-            step_time=record.step_seconds,
-            samples_per_second=record.throughput,
-            num_nodes=len(record.members),
-        )
-        self._reporter.show_standby(metrics)
-
-
 class _Phase(enum.Enum):
     """How far a worker is in its step, which decides what an exception leaves of its state."""
 
@@ -211,7 +127,10 @@ class ElasticWorkSource(WorkSource):
         self._job_batches = batches
         self._splitter = splitter
         self._reporter = reporter
-        self._state = _TaskState(worker, batches, guard, average, reporter)
+        is_first_of_job = config.is_main and ctx.rank == 0
+        self._lost = LostSamples(training.task, training.batch, ctx.seed, makes_up=is_first_of_job)
+        self._state = TaskLoopState(worker, batches, guard, average, reporter, self._lost)
+        self._has_own_samples = False
         shards = [training.strategy.data_shard(rank, ctx.num_workers)[0] for rank in range(ctx.num_workers)]
         self._is_first_of_shard = shards.index(shards[ctx.rank]) == ctx.rank  # the others have the same samples
         # Workers that share a model wait for each other in the middle of a pass, where none can stop on its own.
@@ -253,6 +172,7 @@ class ElasticWorkSource(WorkSource):
         self._audit_report: tuple[int, AuditReport] | None = None  # with its step
         self._error: Exception | None = None
         worker.on_gradients = self._report_gradients
+        worker.is_step_void = lambda: self._state.is_void
 
     @property
     def job_history(self) -> JobHistory:
@@ -309,7 +229,11 @@ class ElasticWorkSource(WorkSource):
         self._phase = _Phase.UPDATING
         if assignment.local_position is not None:
             self._job_batches.local_position = assignment.local_position
-        if not self._select_samples():
+        # Without a delay, `ddp` repeats a step as soon as the shares change.
+        looks_ahead = self._worker.step_hooks.look_ahead is not None and isinstance(self._worker, TaskWorker)
+        if looks_ahead and not self._task.local_data:
+            self._state.share = Piece(step=assignment.step, start=assignment.start, stop=assignment.stop)
+        if not self._select_samples() and not self._lost.has_any:
             self._node.count(Work(seconds=0.0))
             return StepInput(step=assignment.step, batches=None, is_member=True)
         return replace(super().get_work(), train=self._train)
@@ -323,7 +247,7 @@ class ElasticWorkSource(WorkSource):
         node = self._node
         step = self._assignment.step
         audit = self._audit if self._ctx.rank == 0 else None
-        self._apply_last_mean()
+        self._expect_pause()  # the reports follow a complete step
         plan, tensors, report = None, dict[str, Tensor](), AuditReport()
         if audit is not None and node.is_main:
             with node.busy():
@@ -338,19 +262,20 @@ class ElasticWorkSource(WorkSource):
             self.fail(error)
             return report
 
-    def _apply_last_mean(self) -> None:
+    def _expect_pause(self) -> None:
         if (look_ahead := self._worker.step_hooks.look_ahead) is not None:
-            look_ahead.apply_last_mean()
+            look_ahead.expect_pause()
 
     def _follow_main_node(self, spec: JobSpec) -> None:
         """A restarted main node may have another length, and evaluate at other steps."""
         settings = JobSettings.of(spec)
         assert spec.steps is not None, "a task has a length"
         self._reporter.set_schedule(spec.steps, settings.evaluate_every, settings.evaluate_last_step)
-        look_ahead = self._worker.step_hooks.look_ahead
-        is_saved = settings.checkpoint_every > 0 and (self._assignment.step + 1) % settings.checkpoint_every == 0
-        if look_ahead is not None and is_saved:  # only the main node saves, but all must take the same updates
-            look_ahead.expect_pause()
+        completed = self._assignment.step + 1
+        is_saved = settings.checkpoint_every > 0 and completed % settings.checkpoint_every == 0
+        # Only the main node saves, but all must take the same updates. No later step could make up for the last one.
+        if is_saved or completed == spec.steps:
+            self._expect_pause()
 
     def _weigh_local_data(self, record: JobRecord) -> None:
         """A share is a whole number of samples, but local data must count exactly by its size."""
@@ -378,7 +303,21 @@ class ElasticWorkSource(WorkSource):
             return self._split(step, record.share(self._node.id, step), is_whole=record.are_shares_whole).positions
 
         self._job_batches.select(assignment.step, share.positions, planned_positions)
-        return bool(share.positions)
+        self._has_own_samples = bool(share.positions)
+        return self._has_own_samples
+
+    def _add_lost_samples(self, batches: Batches) -> Batches:
+        """Give the worker what the job has lost in earlier steps, and return where it takes its own batch from."""
+        if not self._lost.has_any or not isinstance(self._worker, TaskWorker):
+            return batches
+        unit = self._microbatch if is_coupled(self._sharing) else None
+        with self._node.busy():
+            lost = self._lost.take(lambda count: self._splitter.microbatch_sizes(count, unit))
+        if not self._has_own_samples:  # without a weight of its own, the exchange would ignore them
+            batches = OneBatch(lost[0])
+            self._worker.microbatch_sizes = [lost.pop(0).num_samples]
+        self._worker.added_microbatches = lost
+        return batches
 
     def _split(self, step: int, positions: range, *, is_whole: bool) -> WorkerShare:
         """A node divides even whole micro-batches as it likes, unless that changes the loss or the batch statistics."""
@@ -402,7 +341,7 @@ class ElasticWorkSource(WorkSource):
             try:
                 self._test_halved_microbatch()
                 with weighting_parts(PartWeighting(cheapest_weighting(self._sharing), self._batch)):
-                    self._result = self._worker.step(batches)
+                    self._result = self._worker.step(self._add_lost_samples(batches))
                 self._phase = _Phase.UPDATED
                 return self._result
             except torch.OutOfMemoryError:
@@ -425,8 +364,13 @@ class ElasticWorkSource(WorkSource):
             )
         self._finding = finding if finding.division is Division.PARTS else BY_SAMPLES
 
+    @property
+    def _added_sizes(self) -> list[int]:
+        added = self._worker.added_microbatches if isinstance(self._worker, TaskWorker) else ()
+        return [batch.num_samples for batch in added]
+
     def _halve_microbatch(self) -> bool:
-        size = max(self._worker.microbatch_sizes or [0])
+        size = max([*(self._worker.microbatch_sizes or [0]), *self._added_sizes])
         if is_coupled(self._sharing) or not self._splitter.limit_to_half_of(size):
             return False
         logger.warning(
@@ -447,7 +391,8 @@ class ElasticWorkSource(WorkSource):
             backward = computed.backward
             count = computed.samples if backward.items is None else backward.items
             work = replace(work, samples=computed.samples, loss=backward.worker_loss, loss_count=count)
-        self._node.count(work)
+        job_samples = 0 if self._has_own_samples else computed.samples
+        self._node.count(replace(work, job_samples=job_samples, made_up_samples=sum(self._added_sizes)))
 
     def recover(self, error: Exception) -> StepResult:
         if self._phase is _Phase.UPDATING or not self._can_stop_alone:
@@ -465,11 +410,17 @@ class ElasticWorkSource(WorkSource):
 
     def discard(self) -> None:
         self._worker.discard_step()
+        self._lost.discard()
+        self._state.share = None
+        if self._state.is_void:
+            self._state.is_void = False
+            self._node.repeat_step()
 
     def commit(self, work: StepInput) -> None:
+        self._lost.commit()
+        self._state.share = None
         self._node.end_step()
         if self._audit_report is not None and self._is_audit_step:
-            self._apply_last_mean()
             self._node.end_audit(self._audit_report[1])
             if self._audit is not None:
                 self._audit.review(self._record)

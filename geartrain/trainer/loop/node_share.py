@@ -166,10 +166,16 @@ class ShareSplitter:
         own = share_ranges(shares)[index]
         positions = node_positions[own.start : own.stop]
         if unit is not None:
-            return WorkerShare(positions, [min(unit, len(own) - start) for start in range(0, len(own), unit)])
+            return WorkerShare(positions, self.microbatch_sizes(len(own), unit))
         # Workers that shard a model communicate in every pass, so they need the same number of micro-batches.
         count = self._num_microbatches([len(own)] if self._holds_replica else shares)
         return WorkerShare(positions, split_into_microbatches(len(own), count))
+
+    def microbatch_sizes(self, count: int, unit: int | None) -> list[int]:
+        """Return the passes in which a worker with a whole replica computes `count` samples. See `split`."""
+        if unit is not None:
+            return [min(unit, count - start) for start in range(0, count, unit)]
+        return split_into_microbatches(count, max(1, self._num_microbatches([count])))
 
     def _num_microbatches(self, shares: Sequence[int]) -> int:
         if self._fixed_count is not None:
