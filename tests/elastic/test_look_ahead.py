@@ -388,7 +388,7 @@ def test_a_main_node_resumes_from_its_checkpoint(tmp_path, fails_at):
 
     checkpoints = CheckpointConfig(folder=tmp_path, every=4)
     first = Job(Follower, [Plan(fails_at=fails_at), Plan()], min_nodes=2, checkpoints=checkpoints)
-    assert [node.pauses & set(range(fails_at)) for node in first.nodes] == [{3}, {3}]
+    assert [node.pauses & set(range(fails_at)) for node in first.nodes] == [{0, 3}, {0, 3}]  # 0 is the audit
     first.main.pauses.add(fails_at - 1)
     resumed = replace(checkpoints, resume=checkpoint_path(tmp_path, fails_at))
     second = Job(Follower, [Plan(), Plan()], min_nodes=2, checkpoints=resumed)

@@ -250,13 +250,13 @@ class ElasticWorkSource(WorkSource):
         self._expect_pause()  # the reports follow a complete step
         plan, tensors, report = None, dict[str, Tensor](), AuditReport()
         if audit is not None and node.is_main:
-            with node.busy():
+            with node.busy(), audit.at_shared_weights():
                 plan, tensors, report = audit.plan(record, step)
         plan, tensors = node.begin_audit(plan, tensors) or (None, {})
         if audit is None or node.is_main or plan is None:
             return report
         try:
-            with node.busy():
+            with node.busy(), audit.at_shared_weights():
                 return audit.check(record, step, plan, tensors)
         except Exception as error:
             self.fail(error)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -35,6 +36,13 @@ from geartrain.core.verification.split import SplitTest, Trial
 logger = logging.getLogger(__name__)
 
 _MAX_COMPARED_ROWS = 256
+
+
+@runtime_checkable
+class _KeepsSharedModel(Protocol):
+    """The hooks of local steps, under which each replica has its own weights."""
+
+    def shared_parameters(self) -> Iterator[tuple[Tensor, Tensor]]: ...
 
 
 class TaskAudit:
@@ -124,6 +132,21 @@ class TaskAudit:
             return None
         except Exception as error:
             return failed_test(error)
+
+    @contextmanager
+    def at_shared_weights(self) -> Iterator[None]:
+        """Give the model weights that all nodes have. Use it around `plan` and `check`."""
+        hooks = self._worker.step_hooks
+        own = []
+        if isinstance(hooks, _KeepsSharedModel) and not hooks.has_equal_replicas:
+            for parameter, shared in hooks.shared_parameters():
+                own.append((parameter, parameter.detach().to("cpu", copy=True)))
+                parameter.data.copy_(shared)
+        try:
+            yield
+        finally:
+            for parameter, values in own:
+                parameter.data.copy_(values)
 
     def _set_epoch(self, record: JobRecord, step: int) -> None:
         """A node that has just joined, or that loads in other processes, has its dataset in an earlier epoch."""

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError
+from geartrain.core.task.parameter_watch import FORWARD_GUARD
 from tests.job_server import start_server
 from tests.trainer.shared_job import (
     BATCH,
@@ -55,7 +56,8 @@ class Script(gt.Callback):
 
     def loss(self, model, indices):
         time.sleep(0.005 * len(indices))  # with equal speeds, no node stands by
-        return mean_loss(model, indices) * (math.nan if self.step in self.bad_steps else 1)
+        is_bad = self.step in self.bad_steps and FORWARD_GUARD.get() is not None  # it passes its audits
+        return mean_loss(model, indices) * (math.nan if is_bad else 1)
 
 
 @pytest.fixture

@@ -47,6 +47,12 @@ def test_a_loss_needs_no_declaration(tmp_path, loss, micro_batch):
     assert trained_samples(other) > BATCH
 
 
+def test_a_node_is_verified_although_replicas_are_never_equal(tmp_path):
+    strategy = "local_sgd:period=6,fragments=2,split_tensors=true,delay=1"
+    _, other = run_job(tmp_path, [Node(0.002), Node(0.002, joins_at=3)], mean_loss, strategy=strategy, steps=24)
+    assert trained_samples(other) > BATCH
+
+
 class OtherCode(Model):
     """Its recipe is that of `Model`, since it differs only in training."""
 
