@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from geartrain.common.compute_accounting import untimed
+from geartrain.common.compute_accounting import inspecting, untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.core.task.batch import Batch
@@ -155,7 +155,8 @@ class _ClientReader(BatchReader):
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
         with untimed():
             if self._load_data().source.is_plain_tensors:
-                yield
+                with inspecting():
+                    yield
             else:
                 with fork_rng(derive_seed(self._seed, self._client, position)):
                     yield

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from geartrain.common.compute_accounting import untimed
+from geartrain.common.compute_accounting import inspecting, untimed
 from geartrain.common.errors import TaskError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import hide_loader_worker_info
@@ -340,7 +340,7 @@ class BatchReader(CloudpickleMixin, Dataset[Any]):
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
         """Run the user's data loading code with separately seeded RNGs, and exclude it from simulated compute time."""
         runs_user_code = not self._source.is_plain_tensors or self._source.split_batch
-        with untimed():
+        with untimed() if runs_user_code else inspecting():  # the simulator need not intercept plain indexing
             if runs_user_code:
                 with fork_rng(derive_seed(self._seed, stream, position)):
                     yield
