@@ -249,7 +249,9 @@ class LoopNode(Node):
 def plain_loss(model, samples, size=len):
     indices, factor, *made_up = samples
     loss = factor * shared_job.token_loss(model, indices)[0]
-    return loss + sum(size(rows) / size(indices.tolist()) * shared_job.token_loss(model, list(rows))[0] for rows in made_up)
+    return loss + sum(
+        size(rows) / size(indices.tolist()) * shared_job.token_loss(model, list(rows))[0] for rows in made_up
+    )
 
 
 class Job:
