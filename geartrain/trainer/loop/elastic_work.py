@@ -13,7 +13,7 @@ from torch import Tensor
 
 from geartrain.checkpoint.manager import CheckpointManager
 from geartrain.common.errors import ConfigurationError, PreemptedError, RunError, describe_error
-from geartrain.common.job_record import JobRecord, JobSpec, Piece
+from geartrain.common.job_record import JobRecord, JobSpec, SharePiece
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
 from geartrain.common.sharing import AuditReport, Division, Sharing
@@ -232,7 +232,7 @@ class ElasticWorkSource(WorkSource):
         # Without a delay, `ddp` repeats a step as soon as the shares change.
         looks_ahead = self._worker.step_hooks.look_ahead is not None and isinstance(self._worker, TaskWorker)
         if looks_ahead and not self._task.local_data:
-            self._state.share = Piece(step=assignment.step, start=assignment.start, stop=assignment.stop)
+            self._state.share = SharePiece(step=assignment.step, start=assignment.start, stop=assignment.stop)
         if not self._select_samples() and not self._lost.has_any:
             self._node.count(Work(seconds=0.0))
             return StepInput(step=assignment.step, batches=None, is_member=True)

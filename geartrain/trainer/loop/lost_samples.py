@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
-from geartrain.common.job_record import JobRecord, Piece
+from geartrain.common.job_record import JobRecord, SharePiece
 from geartrain.core.splits import share_ranges
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.definition import Task
@@ -42,7 +42,7 @@ class LostSamples:
         self._task = task
         self._batch = batch
         self._seed = seed
-        self._pieces: list[Piece] = []
+        self._pieces: list[SharePiece] = []
         self._num_taken = 0
 
     @cached_property

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.common.job_record import JobRecord, Piece, Report
+from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.core.elastic import Loop
 from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.task.job_batches import JobBatches
@@ -50,7 +50,7 @@ class TaskLoopState(Loop):
         self._reporter = reporter
         self._shown_time = 0.0
         self.history = JobHistory()
-        self.share: Piece | None = None
+        self.share: SharePiece | None = None
         self.is_void = False
 
     def tensors(self) -> dict[str, Tensor]:
