@@ -133,6 +133,7 @@ def run_task(script, strategy, device, invite):
         max_grad_norm=1.0,
         ema_decay=0.5,
         autocast=torch.float16 if is_half else None,
+        coupled_loss=False,  # or batch norm would keep such small batches whole
     )
     out = f"{script.name}-node-{script.index}"
     gt.train(task, strategy=strategy, steps=STEPS, batch=BATCH, device=device.split()[0], join=invite, out=out)

@@ -179,6 +179,7 @@ def unequal_nodes_with_buffers_and_a_moving_average(folder, strategy):
         "after_step": lambda model, step: time.sleep(0.2),
         "ema_decay": 0.5,
         "autocast": torch.float16,
+        "coupled_loss": False,  # or batch norm would keep such small batches whole
     }
     kill_and_join(folder, strategy, workers=(1, 3, 2), task=task)
 

@@ -147,7 +147,7 @@ class ElasticWorkSource(WorkSource):
         has_statistics = not training.task.local_data and any(
             is_batch_norm(module) and module.training for module in worker.model.modules()
         )
-        if has_statistics and not config.is_main:  # a declaration says nothing about them
+        if has_statistics and not config.is_main and training.task.coupled_loss is not False:  # that allows any split
             reason = f"with batch norm, each node needs at least {MIN_PART_WITH_BATCH_NORM} samples of a batch"
             self._finding = Sharing(min_part=MIN_PART_WITH_BATCH_NORM, reason=reason).narrow(self._finding or Sharing())
         capacity = NodeCapacity(
