@@ -29,7 +29,7 @@ _FLOAT16_SCALE = 128.0  # keeps most gradients from underflowing. The training's
 
 
 @dataclass(frozen=True)
-class _Row:
+class _CollatedRow:
     """Stands for a sample of a batch that is already collated."""
 
     batch: Batch
@@ -54,7 +54,7 @@ class TaskTrials:
             yield [samples]
 
     def _read(self, source: DataSource, size: int, seed: int) -> Iterator[Sequence[Any]]:
-        def collated(data: Any, count: int = size) -> list[_Row]:
+        def collated(data: Any, count: int = size) -> list[_CollatedRow]:
             return _rows(Batch(data, count, split_fn=source.split_batch))
 
         if source.size is None:
@@ -110,15 +110,15 @@ class TaskTrials:
     def collate(self, samples: Sequence[Any]) -> Batch:
         """Return the batch of some samples of `steps`. The collator and the loss get copies, which they may change."""
         first = samples[0]
-        if isinstance(first, _Row):
+        if isinstance(first, _CollatedRow):
             return first.batch.slice(first.position, first.position + len(samples)).map(_copy)
         assert self._source is not None, "only its samples are not collated"
         copies = Batch(list(samples), len(samples)).map(_copy).data
         return Batch(self._source.collate(copies), len(samples))
 
 
-def _rows(batch: Batch) -> list[_Row]:
-    return [_Row(batch, position) for position in range(batch.num_samples)]
+def _rows(batch: Batch) -> list[_CollatedRow]:
+    return [_CollatedRow(batch, position) for position in range(batch.num_samples)]
 
 
 def _copy(tensor: Tensor) -> Tensor:

@@ -248,7 +248,9 @@ class ElasticWorkSource(WorkSource):
         step = self._assignment.step
         audit = self._audit if self._ctx.rank == 0 else None
         self._expect_pause()  # the reports follow a complete step
-        plan, tensors, report = None, dict[str, Tensor](), AuditReport()
+        plan: Any = None
+        tensors: dict[str, Tensor] = {}
+        report = AuditReport()
         if audit is not None and node.is_main:
             with node.busy(), audit.at_shared_weights():
                 plan, tensors, report = audit.plan(record, step)
