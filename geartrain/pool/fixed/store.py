@@ -110,6 +110,8 @@ class RemoteStore(Store):
     Keep a reference to it: a `PrefixStore` keeps only its C++ half alive.
     """
 
+    timeout: timedelta  # of the base class, whose stubs lack it
+
     def __init__(self, channel: Channel) -> None:
         super().__init__()
         self.set_timeout(_DEFAULT_TIMEOUT)
