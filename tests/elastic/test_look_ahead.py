@@ -34,6 +34,7 @@ from tests.comm.gradients import plain_look_ahead as plain
 from tests.elastic.memory import MemoryServer
 from tests.elastic.standby import standby_by_steps
 from tests.elastic.test_node import PATIENCE, in_thread, wait_until
+from tests.script_nodes import is_extra_step
 from tests.trainer import shared_job
 from tests.trainer.shared_job import BATCH, LENGTHS, SIZE
 
@@ -218,6 +219,13 @@ class LoopNode(Node):
             for _ in job.epochs(2):
                 for (indices,) in loader:
                     step = job.step
+                    if is_extra_step():
+                        loss, count = shared_job.token_loss(model, indices)
+                        job.set_loss_denominator(count)
+                        scaler.scale(loss).backward()
+                        continue
+                    if step and not job.step_hooks.look_ahead.has_pending_mean:  # as around an audit step
+                        self.pauses.add(step - 1)
                     if step == self.plan.skips_at:
                         continue
                     self.samples[step].clear()  # the job may repeat a step

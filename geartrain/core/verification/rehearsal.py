@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -96,7 +96,7 @@ class WatchedStep:
                 stack.enter_context(_without_autocast())
                 self._freeze_batch_norms(model, stack)
             if conditions is not Conditions.PLAIN:
-                stack.enter_context(torch.compiler.set_stance("force_eager"))
+                stack.enter_context(_EAGER.needed())
                 stack.enter_context(self._noise)
             elif self._state is not None:
                 self._state.copy_buffers()
@@ -140,22 +140,58 @@ class WatchedStep:
         )
 
 
+class _SharedSetting:
+    """A setting of the whole process, which lasts while any thread needs it. They may end in any order."""
+
+    def __init__(self, apply: Callable[[], AbstractContextManager[Any]]) -> None:
+        self._apply = apply
+        self._lock = threading.Lock()
+        self._undo = ExitStack()
+        self.threads: list[threading.Thread] = []
+
+    @contextmanager
+    def needed(self) -> Iterator[None]:
+        thread = threading.current_thread()
+        with self._lock:
+            if not self.threads:
+                self._undo.enter_context(self._apply())
+            self.threads.append(thread)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.threads.remove(thread)
+                if not self.threads:
+                    self._undo.close()
+
+
 @contextmanager
-def _without_autocast() -> Iterator[None]:
+def _ignoring_autocast_blocks() -> Iterator[None]:
     """Autocast has no switch that outranks the loop's own blocks."""
     set_enabled: Any = torch.set_autocast_enabled
-    thread = threading.current_thread()
 
     def keep_disabled(*args: Any) -> None:
-        set_enabled(*args[:-1], args[-1] and threading.current_thread() is not thread)
+        set_enabled(*args[:-1], args[-1] and threading.current_thread() not in _NO_AUTOCAST_BLOCKS.threads)
 
-    enabled = [device for device in _AUTOCAST_DEVICES if torch.is_autocast_enabled(device)]
-    for device in enabled:
-        set_enabled(device, False)
     torch.set_autocast_enabled = keep_disabled
     try:
         yield
     finally:
         torch.set_autocast_enabled = set_enabled
+
+
+_NO_AUTOCAST_BLOCKS: _SharedSetting = _SharedSetting(_ignoring_autocast_blocks)
+_EAGER = _SharedSetting(lambda: torch.compiler.set_stance("force_eager"))
+
+
+@contextmanager
+def _without_autocast() -> Iterator[None]:
+    enabled = [device for device in _AUTOCAST_DEVICES if torch.is_autocast_enabled(device)]
+    for device in enabled:
+        torch.set_autocast_enabled(device, False)
+    try:
+        with _NO_AUTOCAST_BLOCKS.needed():
+            yield
+    finally:
         for device in enabled:
-            set_enabled(device, True)
+            torch.set_autocast_enabled(device, True)
