@@ -188,7 +188,7 @@ class ChannelWork(dist.Work):
                 stream = _copy_stream(self._stream.device)
                 stream.wait_event(self._outputs_free)
                 stack.enter_context(torch.cuda.stream(stream))
-                stack.callback(stream.synchronize)
+                stack.callback(lambda: stream.query() or stream.synchronize())  # most copies have already waited
             while self._writes:
                 self._writes.pop()()
 

@@ -77,7 +77,7 @@ def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, g
 
     for places in run_job(tmp_path, node):
         own = [place for place in places if not place.startswith("transformers.")]  # it has three in any run
-        assert 0 < len(own) <= 4 * MAX_SYNCHRONIZATIONS
+        assert 0 < len(own) <= 4 * MAX_SYNCHRONIZATIONS, " ".join(own)
 
 
 @pytest.mark.parametrize(
