@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from benchmarks.common.results import Header, Outputs
 from geartrain.common.sharing import AuditReport, StepSummary, audit_difference
-from geartrain.core.verification.rehearsal import Conditions, WatchedStep
-from geartrain.core.verification.split import SplitTest
+from geartrain.core.task.verification.rehearsal import Conditions, WatchedStep
+from geartrain.core.task.verification.split import SplitTest
 
 AUDITS = 100
 STEPS_BETWEEN = 3

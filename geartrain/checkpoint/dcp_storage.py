@@ -127,7 +127,7 @@ def _parse_saved_tensor(saved: io.BytesIO, dtype: torch.dtype) -> Tensor:
         raise ValueError(f"a shard is not a plain tensor, but {opcodes[1][1]!r:.80}")
     # The reference to the storage is followed by the offset, the shape and the strides, which are the only numbers.
     after_storage = opcodes[opcodes.index(("BINPERSID", None)) :]
-    offset, *numbers = (value for name, value in after_storage if name.startswith(("BININT", "LONG1")))
+    offset, *numbers = (int(value or 0) for name, value in after_storage if name.startswith(("BININT", "LONG1")))
     shape, strides = numbers[: len(numbers) // 2], numbers[len(numbers) // 2 :]
     if 0 in shape:
         return torch.empty(shape, dtype=dtype, device="cpu")

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.progress import Progress
-from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
 
 
 class ExtraStep(VoidIteration):

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from geartrain.attach.data.batch_source import BatchSource
 from geartrain.core.task.rng import fork_rng, seed_rng
-from geartrain.core.verification.noise import ConstantNoise
+from geartrain.core.task.verification.noise import ConstantNoise
 
 Batches = Sequence[Sequence[Any]]
 """For each micro-batch, the indices of its samples, or for a stream the samples themselves."""

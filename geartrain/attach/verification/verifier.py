@@ -1,4 +1,4 @@
-"""Runs the tests of `core/verification/` on a user's loop, whose body is a black box that runs when we yield to it.
+"""Runs the tests of `core/task/verification/` on a user's loop, whose body is a black box that runs when we yield to it.
 
     first test     before another node joins, at its own weights: may a step be divided, and does it keep state?
     audit step     the main node computes its share with portable noise; the others compute the same in an extra step
@@ -32,10 +32,10 @@ from geartrain.common.sharing import FAILS_ON_PARTS, AuditReport, Division, Shar
 from geartrain.common.torch_compat.autograd_graph import loss_denominator, scalar_nodes
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.splits import shard_range
-from geartrain.core.verification.audit import batch_fault, has_main_weights, plan_audit
-from geartrain.core.verification.fields import replace_fields
-from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
-from geartrain.core.verification.split import SplitTest, Trial, combine_parts
+from geartrain.core.task.verification.audit import batch_fault, has_main_weights, plan_audit
+from geartrain.core.task.verification.fields import replace_fields
+from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+from geartrain.core.task.verification.split import SplitTest, Trial, combine_parts
 
 _WEIGHT = "weight "  # begins the name of one among the tensors of a plan
 _MIN_TRIAL_SAMPLES = 4

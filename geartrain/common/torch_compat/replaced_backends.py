@@ -12,13 +12,14 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs, c10d, register_backend
 
 _BACKEND = "replaced"
 
 GroupFactory = Callable[[ProcessGroupArgs], dist.ProcessGroup]
-Rendezvous = Callable[[int, int], tuple[dist.Store, int, int]]
+Rendezvous = Callable[[int, int], tuple[Store, int, int]]
 """Takes the rank and world size that the program has given, or -1. Returns the store, the rank and the world size."""
 
 _factories: list[GroupFactory] = []
@@ -39,7 +40,7 @@ def replaced_backends(create: GroupFactory, rendezvous: Rendezvous) -> Iterator[
             c10d._world.pg_map[group] = (requested, store)
         return group, store
 
-    def meet(url: str, rank: int = -1, world_size: int = -1, **_: Any) -> Iterator[tuple[dist.Store, int, int]]:
+    def meet(url: str, rank: int = -1, world_size: int = -1, **_: Any) -> Iterator[tuple[Store, int, int]]:
         yield rendezvous(rank, world_size)
 
     register_backend(_BACKEND, lambda arguments: _factories[-1](arguments))

@@ -133,7 +133,7 @@ def _on_new_model(task: Task, device: str | None, test: Callable[[nn.Module], Sh
 
 def _first_test(task: Task, model: nn.Module, limit: int, *, watches_state: bool, divides: bool = True) -> Sharing:
     from geartrain.core.task.trials import TaskTrials  # most runs never need these
-    from geartrain.core.verification.split import SplitTest
+    from geartrain.core.task.verification.split import SplitTest
 
     _fill_zeros(model)
     trials = TaskTrials(task, model)

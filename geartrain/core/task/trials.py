@@ -19,8 +19,8 @@ from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.loss import weighting_parts, zero_loss_for_empty_batch
 from geartrain.core.task.loss_group import loss_group
 from geartrain.core.task.rng import fork_rng
-from geartrain.core.verification.rehearsal import Conditions, StepOutcome, WatchedStep
-from geartrain.core.verification.split import Trial
+from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+from geartrain.core.task.verification.split import Trial
 
 _T = TypeVar("_T")
 

@@ -26,9 +26,9 @@ from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task.loss import PartWeighting, weighting_parts
 from geartrain.core.task.sharing import BY_SAMPLES, MIN_TESTED_SAMPLES, cheapest_weighting, declared_sharing
+from geartrain.core.task.verification.split import MIN_PART_WITH_BATCH_NORM
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import ComputedGradients, HookedWorker
-from geartrain.core.verification.split import MIN_PART_WITH_BATCH_NORM
 from geartrain.core.worker import StepResult
 from geartrain.elastic.local_data import identify_local_data
 from geartrain.trainer.callbacks import StepMetrics

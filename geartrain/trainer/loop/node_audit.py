@@ -27,11 +27,11 @@ from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.sharing import declared_sharing, failed_test, tested_batch_size
 from geartrain.core.task.splitting import min_microbatch_size
 from geartrain.core.task.trials import TaskTrials
+from geartrain.core.task.verification.audit import batch_fault, has_main_weights, plan_audit
+from geartrain.core.task.verification.fields import replace_fields
+from geartrain.core.task.verification.rehearsal import Conditions
+from geartrain.core.task.verification.split import SplitTest, Trial
 from geartrain.core.task_worker import TaskWorker
-from geartrain.core.verification.audit import batch_fault, has_main_weights, plan_audit
-from geartrain.core.verification.fields import replace_fields
-from geartrain.core.verification.rehearsal import Conditions
-from geartrain.core.verification.split import SplitTest, Trial
 
 logger = logging.getLogger(__name__)
 

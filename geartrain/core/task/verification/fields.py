@@ -64,7 +64,7 @@ def unrepeatable_tensors(batches: Any, repeatable: Fields) -> dict[str, Tensor]:
 def differing_field(expected: Fields, found: Fields) -> str | None:
     """Return the path of the first of the `expected` fields that is not as `found`, if there is one."""
     for path, (shape, values) in expected.items():
-        other_shape, other_values = found.get(path, (None, None))
+        other_shape, other_values = found.get(path, [None, None])
         if shape != other_shape or type(values) is not type(other_values):
             return path
         if isinstance(values, list):

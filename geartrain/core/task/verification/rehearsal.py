@@ -21,9 +21,9 @@ from torch import nn
 
 from geartrain.common.sharing import StepSummary
 from geartrain.core.task.rng import fork_rng
-from geartrain.core.verification.model_state import WrittenState
-from geartrain.core.verification.noise import ConstantNoise, NoiseMode, PortableNoise
-from geartrain.core.verification.recorder import StepRecorder
+from geartrain.core.task.verification.model_state import WrittenState
+from geartrain.core.task.verification.noise import ConstantNoise, NoiseMode, PortableNoise
+from geartrain.core.task.verification.recorder import StepRecorder
 
 _BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 _AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu")
@@ -173,7 +173,7 @@ def _ignoring_autocast_blocks() -> Iterator[None]:
     def keep_disabled(*args: Any) -> None:
         set_enabled(*args[:-1], args[-1] and threading.current_thread() not in _NO_AUTOCAST_BLOCKS.threads)
 
-    torch.set_autocast_enabled = keep_disabled
+    torch.set_autocast_enabled = keep_disabled  # type: ignore[assignment]
     try:
         yield
     finally:

@@ -11,15 +11,15 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from geartrain.common.sharing import AuditReport, audit_difference
-from geartrain.core.verification.fields import (
+from geartrain.core.task.verification.fields import (
     differing_field,
     repeatable_fields,
     replace_fields,
     summarize_fields,
     unrepeatable_tensors,
 )
-from geartrain.core.verification.noise import PortableNoise
-from geartrain.core.verification.rehearsal import Conditions, WatchedStep
+from geartrain.core.task.verification.noise import PortableNoise
+from geartrain.core.task.verification.rehearsal import Conditions, WatchedStep
 
 
 def make_model():

@@ -12,8 +12,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import default_collate
 
 from geartrain.common.sharing import Division, Sharing, Weighting
-from geartrain.core.verification.rehearsal import WatchedStep
-from geartrain.core.verification.split import SplitTest
+from geartrain.core.task.verification.rehearsal import WatchedStep
+from geartrain.core.task.verification.split import SplitTest
 
 
 class Net(nn.Module):

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.core.model.projection import project
-from geartrain.core.verification.fields import (
+from geartrain.core.task.verification.fields import (
     differing_field,
     repeatable_fields,
     summarize_fields,

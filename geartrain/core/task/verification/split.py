@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from geartrain.common.sharing import Division, Sharing, StepSummary, Weighting, rounding_floor
-from geartrain.core.verification.rehearsal import Conditions, StepOutcome
+from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome
 
 NUM_TESTED_BATCHES = 6
 """One is not enough: its classes, for example, may be balanced by chance."""
