@@ -1,4 +1,4 @@
-"""Runs the tests of `core/task/verification/` on a user's loop, whose body is a black box that runs when we yield to it.
+"""Tests a user's loop, whose body is a black box that runs when we yield to it. See `core/task/verification/`.
 
     first test     before another node joins, at its own weights: may a step be divided, and does it keep state?
     audit step     the main node computes its share with portable noise; the others compute the same in an extra step
