@@ -111,7 +111,6 @@ class RanksReport(Message):
     """
 
     id: Identifier
-    can_launch: bool
     workers: int = Field(default=1, ge=1, le=64)
     is_ready: bool = False
     is_leaving: bool = False
@@ -126,6 +125,7 @@ class MachineReport(Message):
     received: float | None = Field(default=None, ge=0, le=1)
     error: str | None = None
     has_left: bool = False
+    can_launch: bool = False
     ranks: RanksReport | None = None
     description: MachineDescription = MachineDescription()
 

@@ -56,6 +56,7 @@ class Launcher:
     def __init__(self, invite: Invite, shipment: Shipment, say: Callable[[str], None], *, resume: bool) -> None:
         self._request = shipment.request
         self._invite = replace(invite, min_nodes=self._request.min_nodes)
+        self._is_program = self._request.nodes is not None and not self._request.is_own_command
         self._shipment = shipment
         self._say = say
         self._record_file = shipment.record_file
@@ -110,7 +111,12 @@ class Launcher:
                     self._say(f"this run cannot be resumed without its command: {error}")
             with tempfile.TemporaryDirectory() as folder:
                 begin = time.monotonic()
-                code = await self._run_command(list(command), Path(folder))
+                try:
+                    code = await self._run_command(list(command), Path(folder))
+                except GeartrainError:
+                    await self._end_offer()
+                    self._remember_outputs()
+                    raise
                 result = self._meter.describe(time.monotonic() - begin)
                 if code == 0:
                     remove_listed_runs(Path(folder))
@@ -163,7 +169,8 @@ class Launcher:
             size = format_size(sum(content.size for content in files.values()))
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
             held_back = f", but not {secrets}" if secrets else ""
-            self._say(f"{line}{held_back}; `geartrain run --dry-run` lists them")
+            nodes = f" --nodes {self._request.nodes}" if self._is_program else ""  # which adds the checkpoints
+            self._say(f"{line}{held_back}; `geartrain run{nodes} --dry-run` lists them")
         elif self._request.may_be_elastic:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
@@ -199,8 +206,8 @@ class Launcher:
 
     async def _run_fixed_job(self, command: list[str], folder: Path) -> int:
         request = self._request
-        kind: FixedKind = "training" if request.is_own_command else "program"
-        workers = request.num_ranks or request.num_workers or default_num_ranks(command, is_program=kind == "program")
+        kind: FixedKind = "program" if self._is_program else "training"
+        workers = request.num_ranks or request.num_workers or default_num_ranks(command, is_program=self._is_program)
         main = JobMachine(id=random_id(), user=self._invite.user, name=self._invite.machine_name, workers=workers)
 
         async def offer(fixed: FixedOffer) -> None:
@@ -307,11 +314,12 @@ class Launcher:
         if report is None:
             self._say_once(f"{describe_version_mismatch(heartbeat.header)}; install the same version on both")
             return
-        self._machines.add(name)
+        if report.can_launch or not self._is_program:
+            self._machines.add(name)
         is_own_job = report.job_id == self._offer.id
         if self._fixed_job is not None:  # a machine may still be stopping its part of an earlier job
-            own = report if is_own_job else MachineReport(has_left=report.has_left, description=report.description)
-            self._fixed_job.hear(user, name, own)
+            idle = MachineReport(has_left=report.has_left, can_launch=report.can_launch, description=report.description)
+            self._fixed_job.hear(user, name, report if is_own_job else idle)
         self._bar.update(name, report.received if is_own_job else None)
         if is_own_job and report.error is not None:
             self._handle_failure(name, report.error)

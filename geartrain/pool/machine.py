@@ -172,7 +172,7 @@ class Machine:
     async def _publish_report(self) -> None:
         name = self._invite.machine_name
         description = self._describer.describe(self._connection.current, is_idle=self._job is None)
-        report = self._report.replace(description=description)
+        report = self._report.replace(description=description, can_launch=self._invite.can_launch)
         if self._job is not None and self._job.ranks is not None:
             report = report.replace(job_id=self._job.offer.id, ranks=self._job.ranks)
         payload = encode_heartbeat(name, report)
@@ -209,7 +209,7 @@ class Machine:
             self._say(f"The job of {job.launcher_name} has ended. Waiting for the next one.")
         elif job.offer.fixed is not None and job.ranks is None:
             await self._stop_task(job)  # it may have begun as an elastic job
-            job.ranks = RanksReport(id=random_id(), can_launch=self._invite.can_launch)
+            job.ranks = RanksReport(id=random_id())
             if job.offer.fixed.kind == "program" and not self._invite.can_launch:
                 invite = f"`geartrain invite {self._invite.user} --launch`"
                 self._say(f"{job.launcher_name} runs a program for torchrun, which needs the invite of {invite}.")

@@ -76,7 +76,11 @@ def run(
     ] = None,
     nodes: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, help="Run a program written for torchrun on N machines, with this one."),
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Run a program written for torchrun on N machines, with this one. The others need `invite --launch`.",
+        ),
     ] = None,
     workers: WorkersFlag = None,
     dry_run: Annotated[

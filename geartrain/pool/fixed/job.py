@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.presence import MachineReport
 from geartrain.network.connection import PersistentConnection
 from geartrain.pool.fixed.messages import Attempt, FixedKind, FixedOffer, RankAssignment
@@ -56,7 +57,7 @@ class FixedJob:
         self._supervisor.hear(user, name, report, time.monotonic())
 
     async def run(self) -> int:
-        """Return the job's exit code."""
+        """Return the job's exit code. Raises `ConfigurationError` if the machines that it needs may not take part."""
         while True:
             attempt = await self._wait_for_machines()
             self._say(self._describe(attempt))
@@ -72,9 +73,15 @@ class FixedJob:
 
     async def _wait_for_machines(self) -> Attempt:
         begin = time.monotonic()
+        last_hope = begin  # other machines may still be connecting
         mentioned = 0
         while (attempt := self._supervisor.start_attempt(now := time.monotonic())) is None:
             await self._pause(None)
+            if self._supervisor.lacks_only_left_out(now):
+                if now - last_hope > _QUIET_SECONDS:
+                    raise ConfigurationError("{}", "\n".join(map(_describe_refusal, self._supervisor.left_out(now))))
+                continue
+            last_hope = now
             self._explain_left_out()
             missing = self._supervisor.num_missing(now)
             if missing > 0 and missing != mentioned and now - begin > _QUIET_SECONDS:
@@ -85,11 +92,7 @@ class FixedJob:
     def _explain_left_out(self) -> None:
         for name in set(self._supervisor.left_out(time.monotonic())) - self._left_out:
             self._left_out.add(name)
-            self._say(
-                f"{name} cannot take part, because a program for torchrun unpickles what its ranks send. To allow it, "
-                f"join with the invite of `geartrain invite {name} --launch`, which lets {name} run code on all the "
-                "other machines"
-            )
+            self._say(_describe_refusal(name))
 
     def _describe(self, attempt: Attempt) -> str:
         *first, last = (machine.name for machine in attempt.machines)
@@ -150,3 +153,10 @@ class FixedJob:
     async def _pause(self, attempt: Attempt | None) -> None:
         await self._services.offer(FixedOffer(kind=self._kind, attempt=attempt))
         await asyncio.sleep(_POLL_SECONDS)
+
+
+def _describe_refusal(name: str) -> str:
+    return (
+        f"{name} cannot take part, because a program for torchrun unpickles what its ranks send. To allow it, join "
+        f"with the invite of `geartrain invite {name} --launch`, which lets {name} run code on all the other machines"
+    )

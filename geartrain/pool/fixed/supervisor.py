@@ -88,6 +88,12 @@ class JobSupervisor:
         """Return the names of the online machines whose invites do not allow this job."""
         return sorted(heard.name for heard in self._heard.values() if _is_online(heard, now) and self._is_barred(heard))
 
+    def lacks_only_left_out(self, now: float) -> bool:
+        """Return whether enough machines are online for the first attempt, but only with those that are left out."""
+        online = [heard for heard in self._heard.values() if _is_online(heard, now)]
+        num_allowed = sum(not self._is_barred(heard) for heard in online)
+        return self.attempt is None and num_allowed < self._fewest - 1 <= len(online)
+
     def _choose(self, now: float) -> list[str]:
         """Return the users of the other machines: those of the last attempt, then those with a GPU, by memory."""
         before = [] if self.attempt is None else [machine.user for machine in self.attempt.machines]
@@ -107,7 +113,7 @@ class JobSupervisor:
 
     def _is_barred(self, heard: _Heard) -> bool:
         """A machine could lie, but the server would not pass on its messages; see `PoolRank`."""
-        return self._kind == "program" and heard.report.ranks is not None and not heard.report.ranks.can_launch
+        return self._kind == "program" and not heard.report.can_launch
 
     # --- during an attempt --------------------------------------------------------------------------------------------
 

@@ -20,9 +20,10 @@ class Job:
         for name in names:
             self.report(name)
 
-    def report(self, name, memory=None, state="idle", **ranks):
-        ranks = RanksReport(**{"id": name, "can_launch": False, "is_ready": True, **ranks})
-        self.reports[name] = MachineReport(state=state, ranks=ranks, description=MachineDescription(memory=memory))
+    def report(self, name, memory=None, state="idle", can_launch=False, **ranks):
+        ranks = RanksReport(**{"id": name, "is_ready": True, **ranks})
+        description = MachineDescription(memory=memory)
+        self.reports[name] = MachineReport(state=state, can_launch=can_launch, ranks=ranks, description=description)
 
     def exit(self, name, code):
         self.report(name, last_exit=RanksExit(attempt_id=self.supervisor.attempt.id, code=code, error="oops"))
@@ -73,6 +74,15 @@ def test_program_takes_only_machines_that_may_launch_and_never_fewer():
     del job.reports["b"]
     assert job.loss(SILENCE_SECONDS + 1)
     assert job.start(100) is None
+    assert not job.supervisor.lacks_only_left_out(job.now)  # the lost machine may return
+
+
+@pytest.mark.parametrize(("nodes", "is_refused"), [(2, False), (3, True), (4, False)])
+def test_program_is_refused_if_only_the_right_to_launch_is_missing(nodes, is_refused):
+    job = Job("guest", kind="program", nodes=nodes)
+    job.report("retrying", state="failed", can_launch=True)
+    job.wait()
+    assert job.supervisor.lacks_only_left_out(job.now) == is_refused
 
 
 def test_finished_machine_is_not_lost_and_an_error_is_no_loss():

@@ -80,8 +80,14 @@ def test_a_second_program_in_one_command_is_refused(pool, project):
 
 
 def test_a_machine_without_launch_is_left_out(pool, project):
-    command = pool.start("main", "run", "--nodes", 3, "train.py").wait_for("waiting for 1 more machine")
+    command = pool.start("main", "run", "--nodes", 4, "train.py").wait_for("waiting for 2 more machine")
     command.process.terminate()
     command.process.wait(PATIENCE)
     assert "guest cannot take part, because a program for torchrun unpickles" in command.output
     assert "lets guest run code on all the other machines" in command.output
+
+
+def test_a_job_that_needs_a_machine_without_launch_is_refused(pool, project):
+    output = pool.run("main", "run", "--nodes", 3, "train.py", code=2).output
+    assert output.count("guest cannot take part") == 1 and "waiting" not in output
+    assert "to pc1; `geartrain run --nodes 3 --dry-run` lists them" in output
