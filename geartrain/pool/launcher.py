@@ -41,7 +41,8 @@ from geartrain.pool.transfer_bar import TransferBar
 _OFFER_SECONDS = 0.1
 _LISTEN_SECONDS = 0.3  # for the offers of another launcher, and the reports of the machines
 _CONNECT_SECONDS = 1.5
-_PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
+_PATIENCE_SECONDS = 10.0  # with more, pings are too rare for `unbroken_seconds`, and no silent machine counts as lost
+_FILE_PATIENCE_SECONDS = 15.0  # a ping can wait behind chunks
 _POLL_SECONDS = 0.05
 _FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGWINCH", "SIGCONT")
 
@@ -87,7 +88,7 @@ class Launcher:
         self._connection = PersistentConnection(invite, "launcher", subscriptions, _PATIENCE_SECONDS)
         # Offers must not wait behind the files of a machine that joins late.
         requests = {subject("*", "request", invite.user): self._handle_request}
-        self._file_connection = PersistentConnection(invite, "launcher's files", requests, _PATIENCE_SECONDS)
+        self._file_connection = PersistentConnection(invite, "launcher's files", requests, _FILE_PATIENCE_SECONDS)
 
     async def run(self, command: Sequence[str], *, obstacle: GeartrainError | None = None) -> int:
         """Run `command` here, and return its exit code. Raises `ConfigurationError` if the job cannot start.
