@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 _EXIT_POLL_SECONDS = 0.01
 _MAX_EXIT_WAIT_SECONDS = 5.0
+_PROGRAM_VARIABLE = "GEARTRAIN_PROGRAM"  # under `run --nodes`, the pool connects the ranks, and notices lost ones
 
 
 @dataclass
@@ -98,7 +99,7 @@ def _create_context() -> RealContext:
 
 def _watch_heartbeats(ctx: RealContext) -> None:
     """Exit if a rank of the launch falls silent. Otherwise this one would wait for its process group's timeout."""
-    if _script_state.liveness is not None:  # of an earlier default group, with the same processes
+    if _script_state.liveness is not None or _PROGRAM_VARIABLE in os.environ:  # the processes are already watched
         return
     env = detect_launcher()
     if env is None or ctx.world_size == 1 or (env.rank, env.size) != (ctx.rank, ctx.world_size):
@@ -118,11 +119,16 @@ def _init_default_group() -> None:
     if dist.is_initialized():
         return
     launch_env = detect_launcher()
-    if launch_env is None:
-        default_to_loopback()
+    if launch_env is None or _PROGRAM_VARIABLE in os.environ:
         has_nccl = default_device_type() == "cuda" and dist.is_nccl_available()
         backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
-        dist.init_process_group(backend, store=make_local_store(), rank=0, world_size=1)
+        if launch_env is None:
+            default_to_loopback()
+            dist.init_process_group(backend, store=make_local_store(), rank=0, world_size=1)
+            return
+        if has_nccl:
+            torch.cuda.set_device((launch_env.local_rank or 0) % torch.cuda.device_count())
+        dist.init_process_group(backend)
         return
     store, topology = rendezvous_processes(launch_env)
     configure_network_interfaces(topology)
@@ -168,7 +174,8 @@ def _default_device(has_own_group: bool) -> torch.device:
     """Return the accelerator, unless the script has chosen gloo or its ranks cannot communicate on that device."""
     device_type = default_device_type()
     is_free_to_choose = dist.get_world_size() == 1 and not has_own_group
-    if device_type == "cuda" and (is_free_to_choose or "nccl" in dist.get_backend_config()):
+    # For a pool's group, only `get_backend` has the name that was asked for.
+    if device_type == "cuda" and (is_free_to_choose or "nccl" in dist.get_backend_config() + dist.get_backend()):
         return torch.device("cuda", torch.cuda.current_device())
     if device_type == "mps" and is_free_to_choose:
         return torch.device("mps", 0)

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,12 +18,30 @@ pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(400)]
 
 PROGRAM = Path(__file__).with_name("resumable_program.py")
 
+ATTACHED = """
+import sys, torch, geartrain as gt
+from torch.utils.data import DataLoader, TensorDataset
+
+if "own group" in sys.argv:
+    torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+loader = DataLoader(TensorDataset(torch.randn(32, 4), torch.randn(32, 1)), batch_size=8)
+for inputs, targets in gt.attach(model, optimizer).shard(loader):
+    optimizer.zero_grad()
+    torch.nn.functional.mse_loss(model(inputs), targets).backward()
+    optimizer.step()
+if torch.distributed.get_rank() == 0:
+    torch.save(model.state_dict(), "weights")
+"""
+
 
 @pytest.fixture(scope="module")
 def pool(tmp_path_factory):
     with Machines(tmp_path_factory.mktemp("programs")) as machines:
         machines.add("main", "guest", "--address", "127.0.0.1")
-        machines.add("main", "pc1", "--launch")
+        machines.pc1 = machines.add("main", "pc1", "--launch")
         yield machines
 
 
@@ -31,6 +50,12 @@ def project(pool):
     shutil.rmtree(pool.folder("main"))
     shutil.copy(PROGRAM, pool.folder("main") / "train.py")
     return pool.folder("main")
+
+
+def torchrun(folder, *arguments):
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", *arguments]
+    subprocess.run(command, cwd=folder, env=os.environ | LOOPBACK_ENV, check=True, timeout=PATIENCE)
 
 
 def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tmp_path):
@@ -42,15 +67,33 @@ def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tm
     second = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 6)
     assert "first step: 4" in second.output and "before the job" not in first.output + second.output
 
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
-    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", PROGRAM, "--steps=6"]
-    subprocess.run(command, cwd=tmp_path, env=os.environ | LOOPBACK_ENV, check=True, timeout=PATIENCE)
+    torchrun(tmp_path, PROGRAM, "--steps=6")
     for name in ("model", "generator-1"):
         actual, expected = (torch.load(folder / "state" / name) for folder in (project, tmp_path))
         torch.testing.assert_close(actual, expected, rtol=0, atol=0)
     main, other = (json.loads((project / f"report-{rank}.json").read_text()) for rank in range(2))
     assert "pc1-pool" in other["folder"] and "private.csv" not in other["files"]
     assert main["random"] != other["random"]
+
+
+@pytest.mark.parametrize("group", ["own group", "no group"])
+def test_an_attached_script_equals_torchrun(pool, project, tmp_path, group):
+    (project / "attached.py").write_text(ATTACHED)
+    pool.run("main", "run", "--nodes", 2, "attached.py", group)
+    torchrun(tmp_path, project / "attached.py", group)
+    torch.testing.assert_close(torch.load(project / "weights"), torch.load(tmp_path / "weights"), rtol=0, atol=0)
+
+
+def test_a_silent_machine_counts_as_lost(pool, project):
+    (project / "idle.py").write_text("import time\ntime.sleep(300)")
+    command = pool.start("main", "run", "--nodes", 2, "idle.py").wait_for("running on")
+    pool.pc1.process.send_signal(signal.SIGSTOP)
+    try:
+        command.wait_for("pc1 does not answer")
+    finally:
+        pool.pc1.process.send_signal(signal.SIGCONT)
+        command.process.send_signal(signal.SIGINT)
+        command.process.wait(PATIENCE)
 
 
 def test_the_error_of_another_rank_is_shown(pool, project):
