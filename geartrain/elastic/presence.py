@@ -118,12 +118,16 @@ class RanksReport(Message):
 
 
 class MachineReport(Message):
-    """The heartbeat of `geartrain join`. Of the job `job_id`, it has `received` a fraction, or has an `error`."""
+    """The heartbeat of `geartrain join`. Of the job `job_id`, it has `received` a fraction, or has an `error`.
+
+    `last_error` outlasts a restart of the node and the job's end, until the next job begins.
+    """
 
     state: MachineState = "idle"
     job_id: Identifier | None = None
     received: float | None = Field(default=None, ge=0, le=1)
     error: str | None = None
+    last_error: str | None = None
     has_left: bool = False
     can_launch: bool = False
     ranks: RanksReport | None = None

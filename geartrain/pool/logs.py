@@ -29,7 +29,8 @@ from geartrain.network.invite import OWNER, Invite, check_user_name
 LAST_OUTPUT_FILE = "last-output.txt"
 
 _MAX_BYTES = 2**18
-_MAX_ANSWER_BYTES = 10**6  # the server's limit. Replacing invalid bytes and secrets makes a text longer.
+_LEFT_OUT = "[earlier output is left out]\n"
+_RESTART = "[the process has started again]\n"
 _ANSWER_SECONDS = 15.0
 _REQUEST_ID = re.compile(rb"[A-Za-z0-9-]{1,64}")
 
@@ -42,20 +43,26 @@ class LogService:
         self._invite = invite
         self._last_path = folder / LAST_OUTPUT_FILE
         self._running: tuple[Path, list[str]] | None = None
+        self._job_id: str | None = None
+        self._earlier = ""  # the output of that job's processes that have ended
         self._requests: list[str] = []
 
     @contextmanager
-    def serving(self, log_path: Path, sent_variables: Mapping[str, str]) -> Iterator[None]:
+    def serving(self, log_path: Path, sent_variables: Mapping[str, str], job_id: str) -> Iterator[None]:
         """Serve a running node's log. Afterwards keep a redacted copy, since the job's variables are not stored."""
         secrets = [self._invite.token, *secret_values(os.environ), *sent_variables.values()]
         self._last_path.unlink(missing_ok=True)
+        if job_id != self._job_id:
+            self._job_id = job_id
+            self._earlier = ""
         self._running = (log_path, secrets)
         try:
             yield
         finally:
             self._running = None
             with suppress(OSError, GeartrainError):
-                write_private_file(self._last_path, _shareable_tail(log_path, secrets))
+                self._earlier = self._read_output(log_path, secrets)
+                write_private_file(self._last_path, self._earlier)
 
     def handle_request(self, message: Msg) -> None:
         """Note a message on `subject`."""
@@ -68,8 +75,25 @@ class LogService:
             request_id = self._requests.pop()
             text = b""
             with suppress(OSError):
-                text = _shareable_tail(*self._running).encode() if self._running else self._last_path.read_bytes()
-            await connection.publish(log_subject(self._invite.user, request_id), text[-_MAX_ANSWER_BYTES:])
+                text = self._read_output(*self._running).encode() if self._running else self._last_path.read_bytes()
+            await connection.publish(log_subject(self._invite.user, request_id), text)
+
+    def _read_output(self, log_path: Path, secrets: list[str]) -> str:
+        """Return the job's output. A new process gets at most half the room from those that came before."""
+        current = _shareable_tail(log_path, secrets)
+        if not self._earlier:
+            return _cut(current, _MAX_BYTES)
+        earlier = self._earlier.removesuffix("\n") + "\n" + _RESTART
+        earlier = _cut(earlier, max(_MAX_BYTES // 2, _MAX_BYTES - len(current.encode())))
+        return earlier + _cut(current, _MAX_BYTES - len(earlier.encode()))
+
+
+def _cut(text: str, size: int) -> str:
+    """Return the last lines of `text`, in at most `size` bytes."""
+    data = text.encode()
+    if len(data) <= size:
+        return text
+    return _LEFT_OUT + data[len(_LEFT_OUT) - size :].partition(b"\n")[2].decode()
 
 
 def _shareable_tail(path: Path, secrets: list[str]) -> str:
@@ -77,7 +101,7 @@ def _shareable_tail(path: Path, secrets: list[str]) -> str:
         start = log.seek(max(0, path.stat().st_size - _MAX_BYTES))
         text = log.read(_MAX_BYTES).decode(errors="replace")
     if start > 0:  # the cut may have made a secret unrecognizable
-        text = "[earlier output is left out]\n" + re.sub(r"\A[^\r\n]*[\r\n]?", "", text)
+        text = _LEFT_OUT + re.sub(r"\A[^\r\n]*[\r\n]?", "", text)
     # Like a terminal, show only the last state of a progress bar. Colors must go first, or they could split a secret.
     text = "\n".join(Text.from_ansi(line.rstrip("\r")).plain for line in text.split("\n"))
     return redact_secrets(text, secrets)

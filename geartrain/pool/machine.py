@@ -103,6 +103,7 @@ class Machine:
         self._cache = FileCache(self._stored.cache, self._send_request)
         self._job: _Job | None = None
         self._report = MachineReport()
+        self._last_error: str | None = None
         self._other_version: str | None = None
         self._last_connected = time.monotonic()
         self._is_connected: bool | None = None  # as last said
@@ -172,7 +173,9 @@ class Machine:
     async def _publish_report(self) -> None:
         name = self._invite.machine_name
         description = self._describer.describe(self._connection.current, is_idle=self._job is None)
-        report = self._report.replace(description=description, can_launch=self._invite.can_launch)
+        report = self._report.replace(
+            description=description, can_launch=self._invite.can_launch, last_error=self._last_error
+        )
         if self._job is not None and self._job.ranks is not None:
             report = report.replace(job_id=self._job.offer.id, ranks=self._job.ranks)
         payload = encode_heartbeat(name, report)
@@ -196,6 +199,7 @@ class Machine:
             job.last_heard = time.monotonic()
         elif job is None and not offer.has_ended:
             self._job = _Job(offer, launcher, heartbeat.header.node, time.monotonic())
+            self._last_error = None
         elif job is not None and not offer.has_ended and time.monotonic() - job.last_heard > _REPLACE_SECONDS:
             job.offer = job.offer.replace(has_ended=True)
 
@@ -261,6 +265,7 @@ class Machine:
             if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
                 backoff = FIRST_BACKOFF_SECONDS
             self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
+            self._last_error = problem
             if FAILS_AUDITS in problem:
                 self._say(f"The node cannot help with this job:\n  {problem}")
                 return
@@ -276,11 +281,10 @@ class Machine:
                 folder = cleanup.enter_context(self._stored.open_job())
                 manifest = await self._receive(job, folder)
                 self._report = MachineReport(state="starting", job_id=job.offer.id)
-                with self._logs.serving(self._stored.log, manifest.environment):
-                    if job.ranks is None:
-                        await self._run_node(manifest, folder)
-                    else:
-                        await self._run_ranks(job, manifest, folder)
+                if job.ranks is None:
+                    await self._run_node(job, manifest, folder)
+                else:
+                    await self._run_ranks(job, manifest, folder)
             except (GeartrainError, OSError) as error:
                 return self._stored.describe_error(error)[:_MAX_ERROR_LENGTH]
         return None
@@ -310,11 +314,12 @@ class Machine:
     def _note_received(self, fraction: float) -> None:
         self._report = self._report.replace(received=fraction)
 
-    async def _run_node(self, manifest: Manifest, folder: Path) -> None:
+    async def _run_node(self, job: _Job, manifest: Manifest, folder: Path) -> None:
         end_file = folder.with_name(f"{folder.name}.ended")
         workers = self._num_workers or default_num_workers(_local_command(manifest))
         script = self._start(manifest, folder, workers, end_file)
-        await _supervise(script, end_file.exists)
+        with self._logs.serving(self._stored.log, manifest.environment, job.offer.id):
+            await _supervise(script, end_file.exists)
         code = script.poll()
         if code and not end_file.exists():
             raise RunError("{}", self._describe_failure(manifest, code))
@@ -341,10 +346,12 @@ class Machine:
         except (GeartrainError, OSError) as error:
             job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=1, error=str(error)))
             raise
-        await _supervise(script, lambda: job.attempt != attempt)
+        with self._logs.serving(self._stored.log, manifest.environment, job.offer.id):
+            await _supervise(script, lambda: job.attempt != attempt)
         if job.attempt == attempt:
             code = script.poll() or 0
             problem = self._describe_failure(manifest, code) if code else ""
+            self._last_error = problem or self._last_error
             job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=code, error=problem))
         while job.attempt == attempt:  # most jobs end now, and need no new folder
             await asyncio.sleep(_POLL_SECONDS)

@@ -2,7 +2,7 @@
 
 machines/NAME/files/SHA256    the received contents. Those that a job does not use are limited in size and age
 machines/NAME/jobs/ID/        the working folder of one start of a script, which goes when the script has ended
-machines/NAME/node.log        the output of the last start. `last-output.txt` has its end, without secrets
+machines/NAME/node.log        the output of the last start. `last-output.txt` has the end of the job's, without secrets
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class MachineStatus:
             server's machine, and "to server" on others.
         link_speed: Bytes per second on that route: of its recent tensors, or of a short test when it joined.
         seconds_since_seen: 0 while it is online.
-        error: Why its node has failed.
+        error: Why its node has last failed in the current or last job, also if it has started again.
     """
 
     name: str
@@ -76,7 +76,8 @@ class PoolStatus(JobStatus):
         for machine in self.machines:
             if machine.error is not None:
                 yield Paragraph("")
-                yield Paragraph(f"{machine.name} failed: {machine.error}", "red")
+                when = "" if machine.state == "failed" else " earlier"
+                yield Paragraph(f"{machine.name} failed{when}: {machine.error}", "red")
                 yield Paragraph(f"  `geartrain logs {machine.name}` shows its output", "dim")
         if self.recent_jobs:
             yield Paragraph("")
@@ -130,7 +131,7 @@ def describe_pool(
         report = heartbeat.message
         if heartbeat.age < SILENCE_SECONDS and not (report is not None and report.has_left):
             states[name] = "another version" if report is None else report.state
-            errors[name] = None if report is None else report.error
+            errors[name] = None if report is None else report.error or report.last_error
         elif summary.server is not None and name not in sightings:  # it has been revoked
             continue
         sightings[name] = Sighting.of(heartbeat, summary.time)

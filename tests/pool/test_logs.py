@@ -39,7 +39,7 @@ def test_log_has_no_secrets_or_control_characters(job_server, laptop, tmp_path, 
     path.write_text(f"sent-\x1b[1mby-the-job\x1b[0m the-machines-own {line}\n 1%\r99%\r\n\x1b]0;title\x1b\\a\x00b\n")
     expected = "[redacted] [redacted] [redacted]\n99%\na\\x00b\n"
     assert asyncio.run(fetch_log(job_server.invite, "laptop")) == ""
-    with laptop.serving(path, {"ANY": "sent-by-the-job"}):
+    with laptop.serving(path, {"ANY": "sent-by-the-job"}, "job"):
         assert asyncio.run(fetch_log(job_server.invite, "laptop")) == expected
     assert asyncio.run(fetch_log(job_server.invite, "laptop")) == expected
 
@@ -48,11 +48,28 @@ def test_log_has_no_secrets_or_control_characters(job_server, laptop, tmp_path, 
 def test_long_log_is_cut_between_lines(job_server, laptop, tmp_path):
     path = tmp_path / "node.log"
     path.write_bytes(b"".join(b"line %d %s\n" % (number, b"\xff" * 1000) for number in range(2000)))
-    with laptop.serving(path, {}):
+    with laptop.serving(path, {}, "job"):
         lines = asyncio.run(fetch_log(job_server.invite, "laptop")).splitlines()
     assert "left out" in lines[0]
     assert lines[1].startswith("line ")
     assert lines[-1].startswith("line 1999")
+
+
+@pytest.mark.extended
+def test_output_before_a_restart_stays_until_the_next_job(job_server, laptop, tmp_path):
+    def run(job_id, output):
+        (tmp_path / "node.log").write_text(output)
+        with laptop.serving(tmp_path / "node.log", {}, job_id):
+            while_running = asyncio.run(fetch_log(job_server.invite, "laptop"))
+        assert asyncio.run(fetch_log(job_server.invite, "laptop")) == while_running
+        assert len(while_running.encode()) <= 2**18
+        return while_running
+
+    noise = ("é" * 500 + "\n") * 300
+    run("first", f"{noise}MemoryError")
+    text = run("first", f"{noise}done")
+    assert "MemoryError\n[the process has started again]\n" in text and text.endswith("done")
+    assert run("second", "new") == "new"
 
 
 @pytest.mark.extended
@@ -73,7 +90,7 @@ def test_default_invite_can_neither_request_nor_overhear_a_log(job_server, lapto
             await connection.abort()
         return [heard.get_nowait().data for _ in range(heard.qsize())]
 
-    with laptop.serving(tmp_path / "node.log", {}):
+    with laptop.serving(tmp_path / "node.log", {}, "job"):
         heard = asyncio.run(overhear())
         assert heard and b"private output" not in heard
         with pytest.raises(ConfigurationError, match="--launch"):

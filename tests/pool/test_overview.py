@@ -68,6 +68,10 @@ def test_state_comes_from_the_job_unless_the_node_has_failed():
     assert "laptop failed: No module \\x1b[2J" in str(status)
 
 
+def test_last_error_outlasts_a_restart():
+    assert "vm failed earlier: it was killed" in str(pool(summarize(), vm=heard(last_error="it was killed")))
+
+
 def test_route_and_speed_in_a_job_are_those_of_its_tensors():
     direct, relay = RouteReport(route="direct", rate=9e8), RouteReport(route="relay")
     routes = {"pc": RouteReport.combine([direct, relay]), "laptop": relay}
@@ -142,6 +146,8 @@ def test_every_machine_sees_the_pool_and_a_launcher_finds_out_why_a_node_fails(t
         run.wait(3)
         join.wait_for("has ended")
         wait_until(lambda: "on the laptop" in machines.run("desktop", "logs", "laptop").output)
+        idle = status("desktop")["machines"][1]
+        assert idle["state"] == "idle" and "missing_package" in idle["error"]
         assert "--launch" in machines.run("laptop", "logs", "laptop", code=2).output
 
         wait_until((tmp_path / "desktop-pool/server/machines.json").exists)

@@ -64,6 +64,7 @@ def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tm
 
     first = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 4, "--kill-at", 2)
     assert "the process on pc1 was killed" in first.output and "first step: 2" in first.output
+    assert "pc1 failed earlier: its process was killed" in pool.run("main", "status").output
     second = pool.run("main", "run", "--nodes", 2, "train.py", "--steps", 6)
     assert "first step: 4" in second.output and "before the job" not in first.output + second.output
 
