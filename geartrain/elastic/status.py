@@ -73,7 +73,7 @@ class JobStatus:
         epoch, epochs: The same in epochs.
         loss: The mean training loss of the last round, over all nodes.
         throughput: Recent samples per second, over all nodes.
-        speedup: That, divided by the speed at which `fastest_node` computes in this job.
+        speedup: That, divided by the speed at which the main node computes in this job.
         checkpoint_step: The step of the main node's newest checkpoint.
         dropped_samples: The samples that were lost with failed nodes.
         events: Recent changes, oldest first.
@@ -148,7 +148,7 @@ class JobStatus:
         progress = _GAP.join(parts)
         if self.speedup is None:
             return progress
-        speedup = f"{self.speedup:.1f}x the throughput of {self.fastest_node} alone"
+        speedup = f"{self.speedup:.1f}x the throughput of {self.nodes[0].name} alone"
         if len(progress + _GAP + speedup) > TERMINAL_WIDTH:
             return f"{progress}\n{speedup}"
         return progress + _GAP + speedup
@@ -196,7 +196,7 @@ def summarize_job(
         dropped_samples=max(record.dropped_samples, 0),
         failure=record.failure,
         nodes=tuple(nodes),
-        events=tuple(str(event) for event in record.events),
+        events=tuple(_describe_event(event, record) for event in record.events),
     )
     if spec.steps_per_epoch:
         epochs = None if spec.steps is None else spec.steps / spec.steps_per_epoch
@@ -204,6 +204,15 @@ def summarize_job(
     if phase == "training":
         status = _with_pace(status, record)
     return status
+
+
+def _describe_event(event: Event, record: JobRecord) -> str:
+    """Use the words of `JobLog`, in which a node has joined only once it is verified."""
+    if event.kind != "joined":
+        return str(event)
+    if record.spec.is_audited and event.node_id != record.main_id:
+        return f"{event.name} arrived after step {event.step}, to be verified before it joins"
+    return f"{event.name} has joined at step {event.step + 1}"
 
 
 def _job_state(record: JobRecord, is_main_running: bool) -> JobState:
@@ -221,9 +230,9 @@ def _with_pace(status: JobStatus, record: JobRecord) -> JobStatus:
     if record.step_seconds and record.spec.steps is not None:
         status = replace(status, seconds_left=max(record.spec.steps - record.step, 0) * record.step_seconds)
     fastest = max(record.members, key=lambda member: member.speed or 0.0)
-    if record.throughput and fastest.speed and len(record.members) > 1:
+    if record.throughput and record.main.speed and len(record.members) > 1:
         # The job's throughput and the nodes' speeds are averages over different times, so they can disagree.
-        speedup = min(record.throughput, total_speed(record.members)) / fastest.speed
+        speedup = min(record.throughput, total_speed(record.members)) / record.main.speed
         status = replace(status, speedup=speedup, fastest_node=fastest.name)
     return status
 

@@ -51,7 +51,10 @@ def accompany(folder: Path, server_pid: int) -> None:
     thread = EventLoopThread("records")
     thread.spawn(RecordKeeper(folder, invite).run(is_serving))
     if interface == ALL_INTERFACES and is_discovery_enabled():
-        _advertise(invite.fingerprint, port, is_serving)
+        try:
+            _advertise(invite.fingerprint, port, is_serving)
+        except Exception:  # nothing would start this process again, and the machines would be forgotten
+            logger.exception("The pool is no longer advertised")
     while is_serving():
         time.sleep(_POLL_SECONDS)
     thread.stop()

@@ -73,7 +73,7 @@ async def report_job(
     connection: PersistentConnection,
     invite: Invite,
     job_id: str,
-    command: Sequence[str],
+    name: str,
     begin: float,
     exit_code: int,
     speedup: str | None,
@@ -81,7 +81,7 @@ async def report_job(
     """Store a job that has just ended here, and tell the server's machine. `begin` is from `time.monotonic`."""
     job = RecentJob(
         id=job_id,
-        name=job_name(command),
+        name=name,
         machine=invite.machine_name,
         end_time=time.time(),
         seconds=time.monotonic() - begin,
@@ -93,8 +93,11 @@ async def report_job(
 
 
 def job_name(command: Sequence[str]) -> str:
-    """Return the script of a command, its module, or else its program."""
+    """Return the script of a command, its module, or else its program. For our own commands, name the task."""
     name = command[0]
+    if name == "geartrain" and len(command) > 1:
+        task = [os.path.basename(word.partition(":")[0]) for word in command[2:3] if not word.startswith("-")]
+        return " ".join([command[1], *task]).encode(errors="replace").decode()[:256]
     for previous, word in zip(["", *command], command, strict=False):
         if previous == "-m" or (word.endswith(".py") and os.path.isfile(word)):
             name = word

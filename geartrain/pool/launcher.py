@@ -29,7 +29,7 @@ from geartrain.pool.files import FileSource
 from geartrain.pool.fixed.job import FixedJob, JobServices
 from geartrain.pool.fixed.messages import FixedKind, FixedOffer, JobMachine
 from geartrain.pool.fixed.supervisor import JobSupervisor
-from geartrain.pool.history import report_job
+from geartrain.pool.history import job_name, report_job
 from geartrain.pool.messages import ChunkRequest, JobOffer
 from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python
 from geartrain.pool.seeds import JobSeeds
@@ -66,7 +66,7 @@ class Launcher:
         seeds = JobSeeds.create(self._record_file.read().seed_to_resume(self._request) if resume else None)
         self._manifest = shipment.create_manifest(self._source, seeds)
         self._manifest_content = self._source.add_bytes(self._manifest.encode())
-        self._offer = JobOffer(id=random_id(), manifest=self._manifest_content)
+        self._offer = JobOffer(id=random_id(), manifest=self._manifest_content, name=job_name(self._request.command))
 
         self._is_alone = False
         self._fixed_job: FixedJob | None = None
@@ -121,7 +121,7 @@ class Launcher:
                 result = self._meter.describe(time.monotonic() - begin)
                 if code == 0:
                     remove_listed_runs(Path(folder))
-            await report_job(self._connection, self._invite, self._offer.id, command, begin, code, result)
+            await report_job(self._connection, self._invite, self._offer.id, self._offer.name, begin, code, result)
             await self._end_offer()
             self._remember_outputs()
             if result is not None and code == 0:

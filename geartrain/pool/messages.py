@@ -59,12 +59,14 @@ class JobOffer(Message):
     """The heartbeat of a launcher.
 
     Attributes:
+        name: As in the list of recent jobs.
         has_ended: Whether the machines should stop their nodes.
         fixed: None in an elastic job. That may become a fixed one, but not the other way round.
     """
 
     id: Identifier
     manifest: FileContent
+    name: str = Field(default="", max_length=256)
     has_ended: bool = False
     fixed: FixedOffer | None = None
 

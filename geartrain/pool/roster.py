@@ -13,7 +13,6 @@ from geartrain.common.output_files import write_private_file
 from geartrain.common.stored_formats import POOL
 from geartrain.elastic.heartbeat import ParsedHeartbeat
 from geartrain.elastic.presence import MachineDescription, MachineReport
-from geartrain.network.invite import split_address
 from geartrain.pool.history import RecentJob, read_history
 from geartrain.pool.server import JobServer
 
@@ -68,7 +67,7 @@ def summarize_pool(folder: Path, hardware: MachineDescription, sightings: dict[s
     server = JobServer(folder)
     invite = server.invite
     now = time.time()
-    description = hardware.replace(address=split_address(invite.address)[0], route="local")
+    description = hardware.replace(address=server.current_host(), route="local")
     own = Sighting(time=now, version=__version__, description=description)
     machines = {name: sightings.get(name) for name in server.invited_names()} | {invite.machine_name: own}
     return PoolSummary(time=now, server=invite.machine_name, machines=machines, jobs=tuple(read_history(folder)))

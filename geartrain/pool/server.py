@@ -23,6 +23,7 @@ from geartrain.pool.addresses import (
     ALL_INTERFACES,
     available_port,
     default_port,
+    hosts_for_invite,
     listening_interface,
     parse_address,
 )
@@ -113,6 +114,10 @@ class JobServer:
     def offline_invite() -> Invite:
         """Return an invite with which a main node trains alone, for when it cannot use the pool."""
         return Invite(f"{LOOPBACK}:1", "-" * 24, OWNER, "-")
+
+    def current_host(self) -> str:
+        """Return the first address of a new invite. That in this machine's own dates from the server's start."""
+        return hosts_for_invite(load_credentials(self._credentials_path).host)[0]
 
     def invited_names(self) -> list[str]:
         """Return the names of the machines that have an invite."""

@@ -6,6 +6,7 @@ import os
 import time
 from collections import defaultdict
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from nats.aio.msg import Msg
@@ -31,6 +32,7 @@ from geartrain.network.connection import EventLoopThread, PersistentConnection, 
 from geartrain.network.invite import OWNER, Invite
 from geartrain.network.routes import RouteReport
 from geartrain.pool.description import describe_hardware
+from geartrain.pool.messages import JobOffer
 from geartrain.pool.overview import PoolStatus, describe_pool
 from geartrain.pool.roster import PoolSummary, read_roster, summarize_pool
 from geartrain.pool.server import JobServer, pool_folder
@@ -87,7 +89,11 @@ class JobObserver:
         self._summary: PoolSummary | None = None
         self._thread = EventLoopThread("pool's summary")
         self._routes: dict[str, tuple[RouteReport, float]] = {}  # by subject, with the time of arrival
-        subscriptions = {subject("*", "node", "*", "route"): self._handle_route}
+        self._offered = ("", 0.0)  # the name of a launcher's job, with the time of arrival
+        subscriptions = {
+            subject("*", "node", "*", "route"): self._handle_route,
+            subject("*", "job"): self._handle_offer,
+        }
         if folder is None:
             subscriptions[subject(OWNER, "pool")] = self._handle_summary
         self._thread.spawn(PersistentConnection(invite, "status", subscriptions, _UNREACHABLE_SECONDS).run())
@@ -122,7 +128,16 @@ class JobObserver:
             self._summary = summarize_pool(self._folder, self._hardware, read_roster(self._folder))
         summary = self._summary or PoolSummary(time=time.time())
         routes = self._machine_routes(summary.server or OWNER)
-        return describe_pool(self._job_status(), reports, summary, self._name, self._hardware, routes)
+        job = self._job_status()
+        name, arrival = self._offered
+        if name and time.monotonic() - arrival < SILENCE_SECONDS:  # a node knows only its model or its task
+            job = replace(job, name=name)
+        return describe_pool(job, reports, summary, self._name, self._hardware, routes)
+
+    def _handle_offer(self, message: Msg) -> None:
+        heartbeat = parse_heartbeat(message.data, JobOffer)
+        if heartbeat is not None and heartbeat.message is not None and not heartbeat.message.has_ended:
+            self._offered = (heartbeat.message.name, time.monotonic())
 
     def _handle_route(self, message: Msg) -> None:
         with suppress(ValidationError):

@@ -48,6 +48,18 @@ def test_speedup_is_at_most_what_the_nodes_compute_together():
     assert summarize(RECORD.replace(throughput=150.0)).speedup == pytest.approx(110 / 60)
 
 
+def test_speedup_compares_with_the_main_node_as_run_does():
+    status = summarize(RECORD.replace(members=(PC.replace(speed=25), VM.replace(speed=80))))
+    assert "4.0x the throughput of pc alone" in str(status)
+
+
+def test_node_joins_only_once_it_is_verified():
+    record = RECORD.with_event("joined", VM, NOW)
+    assert summarize(record).events[-1] == "vm has joined at step 1401"
+    audited = record.replace(spec=record.spec.replace(is_audited=True))
+    assert summarize(audited).events[-1] == "vm arrived after step 1400, to be verified before it joins"
+
+
 def test_running_job():
     status = summarize()
     assert (status.state, status.epoch, status.epochs, status.seconds_left) == ("training", 1.4, 3, 1600)

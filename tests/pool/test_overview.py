@@ -10,10 +10,11 @@ from geartrain.elastic.heartbeat import Header, ParsedHeartbeat, own_header
 from geartrain.elastic.presence import MachineDescription, MachineReport
 from geartrain.elastic.status import JobStatus
 from geartrain.network.routes import RouteReport
-from geartrain.pool import description
+from geartrain.pool import addresses, companion, description
 from geartrain.pool.history import MAX_JOBS, RecentJob, add_to_history, job_name, read_history
 from geartrain.pool.overview import describe_pool
-from geartrain.pool.roster import PoolSummary, Sighting
+from geartrain.pool.roster import PoolSummary, Sighting, summarize_pool
+from geartrain.pool.users import load_credentials, save_credentials
 from tests.elastic.test_status import NOW, summarize
 from tests.network.test_client import wait_until
 from tests.pool.machines import Machines
@@ -126,6 +127,35 @@ def test_history_has_no_arguments(command, name):
     assert job_name(command.split()) == name
 
 
+def test_own_command_is_named_with_its_task():
+    assert job_name(["geartrain", "train", "causal-lm:data=a/b.txt", "--steps=3"]) == "train causal-lm"
+    assert job_name(["geartrain", "compare", "--steps", "3"]) == "compare"
+
+
+@pytest.mark.extended
+def test_row_of_the_server_follows_its_address(job_server, monkeypatch):
+    folder = job_server.invite_path.parent
+    credentials = load_credentials(folder / "server/credentials.json")
+    credentials.host = None
+    save_credentials(credentials, folder / "server/credentials.json")
+    monkeypatch.setattr(addresses, "own_ip_addresses", lambda: ["192.168.7.77"])
+    summary = summarize_pool(folder, DESKTOP, {})
+    assert summary.machines[summary.server].description.address == "192.168.7.77"
+
+
+@pytest.mark.extended
+def test_records_are_kept_although_advertising_fails(job_server, monkeypatch):
+    def fail(*_):
+        job_server.stop()
+        raise RuntimeError("mDNS is broken")
+
+    monkeypatch.setattr(companion, "ALL_INTERFACES", "127.0.0.1")
+    monkeypatch.setattr(companion, "is_discovery_enabled", lambda: True)
+    monkeypatch.setattr(companion, "_advertise", fail)
+    companion.accompany(job_server.invite_path.parent, job_server.pid)
+    assert not job_server.is_running
+
+
 @pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.timeout(300)
@@ -142,6 +172,7 @@ def test_every_machine_sees_the_pool_and_a_launcher_finds_out_why_a_node_fails(t
         (machines.folder("desktop") / "script.py").write_text(script)
         run = machines.start("desktop", "run", "script.py")
         join.wait_for("missing_package")
+        assert status("desktop")["name"] == "script.py"
         (machines.folder("desktop") / "stop").touch()
         run.wait(3)
         join.wait_for("has ended")
