@@ -21,10 +21,11 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
 from geartrain.common.output_files import write_private_file
 from geartrain.common.redaction import redact_secrets, secret_values
 from geartrain.common.terminal_text import escape_control_characters
-from geartrain.elastic.heartbeat import DISCOVERY_SECONDS
+from geartrain.elastic.heartbeat import DISCOVERY_SECONDS, parse_heartbeat
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import NETWORK_ERRORS, PersistentConnection, connect, log_subject, subject
 from geartrain.network.invite import OWNER, Invite, check_user_name
+from geartrain.pool.roster import PoolSummary
 
 LAST_OUTPUT_FILE = "last-output.txt"
 
@@ -125,6 +126,7 @@ async def fetch_log(invite: Invite, name: str) -> str:
         try:
             request_id = random_id()
             reports = await connection.subscribe(subject("*", "machine", "*"))
+            summaries = await connection.subscribe(subject(OWNER, "pool"))
             # The owner's machine joins under its host's name. Anyone else can answer only for itself.
             answers = asyncio.Queue[Msg]()
             for user in {name, OWNER}:
@@ -135,11 +137,8 @@ async def fetch_log(invite: Invite, name: str) -> str:
                     while name not in online:
                         online.add((await reports.next_msg(None)).subject.rpartition(".")[2])
             if name not in online:
-                raise ConfigurationError(
-                    "{} is not running `geartrain join` (online: {})\n  a main node's output goes to its own terminal",
-                    name,
-                    ", ".join(sorted(online)) or "none",
-                )
+                summary = (await summaries.next_msg(None)).data if summaries.pending_msgs else b""
+                raise _explain_absence(name, online, summary)
             await connection.publish(subject(invite.user, "log", name), request_id.encode())
             answer = await asyncio.wait_for(answers.get(), _ANSWER_SECONDS)
         finally:
@@ -151,3 +150,13 @@ async def fetch_log(invite: Invite, name: str) -> str:
     except NETWORK_ERRORS as error:
         raise RunError("{}", str(error)) from None
     return escape_control_characters(answer.data.decode(errors="replace"))
+
+
+def _explain_absence(name: str, online: set[str], summary: bytes) -> ConfigurationError:
+    names = ", ".join(sorted(online)) or "none"
+    heartbeat = parse_heartbeat(summary, PoolSummary)
+    if heartbeat is not None and heartbeat.message is not None and name not in heartbeat.message.machines:
+        return ConfigurationError("no machine is invited as {} (online: {})", name, names)
+    return ConfigurationError(
+        "{} is not running `geartrain join` (online: {})\n  a main node's output goes to its own terminal", name, names
+    )

@@ -163,7 +163,11 @@ class Machine:
                 self._on_accepted()
                 self._on_accepted = None
             if not self._is_connected:
-                self._say("Connected." if self._job is not None else "Connected, and waiting for a job.")
+                url = self._connection.current.connected_url  # the server may have left the invite's address
+                where = "" if url is None else f" to {url.netloc}"
+                self._say(
+                    f"Connected{where}." if self._job is not None else f"Connected{where}, and waiting for a job."
+                )
             self._is_connected = True
         elif self._is_connected is not False and time.monotonic() - self._last_connected > _QUIET_SECONDS:
             advice = "This machine keeps trying. Check `geartrain status` on the server's machine, and its firewall."

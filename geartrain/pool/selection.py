@@ -41,7 +41,7 @@ _INPUT_OPTION = re.compile("data|model|from|load|init|input|resume|train|config"
 _OUTPUT_NAME = re.compile(r"(?:out|outputs?|runs?|results?|logs?|checkpoints?|ckpts?)(?:[-_]?\d+)?")
 
 _OUTPUT = "the output of an earlier run"
-_PARTLY_SENT = ", except for the files that are sent"
+_PARTLY_SENT = " (only its other files)"
 
 # One argument may name several files, as in --data=a.txt, task.py:task or causal-lm:data=a.txt,seq_len=32.
 _SEPARATORS = re.compile(r"([=,:])")
@@ -171,8 +171,16 @@ class FileSelection:
         sent = {str(parent) for folder in folders for parent in (folder, *folder.parents)}
         self.held_back = {name: reason for name, reason in self.held_back.items() if name not in self.files}
         for name in self.held_back.keys() & sent:
-            self.held_back[name] = self.held_back[name].removesuffix(_PARTLY_SENT) + _PARTLY_SENT
+            reason = self.held_back.pop(name)
+            if self._has_unlisted_file(name):
+                self.held_back[name] = reason.removesuffix(_PARTLY_SENT) + _PARTLY_SENT
         self.secrets -= self.files.keys()
+
+    def _has_unlisted_file(self, folder: str) -> bool:
+        """Return whether a folder has a file that is neither sent, nor held back by its own name."""
+        paths = (Path(parent, file) for parent, _, files in os.walk(self._folder / folder) for file in files)
+        names = (path.relative_to(self._folder).as_posix() for path in paths)
+        return any(name not in self.files and name not in self.held_back for name in names)
 
     def _add_included(self, text: str) -> None:
         path = Path(os.path.normpath(self._folder / Path(text).expanduser()))

@@ -153,7 +153,7 @@ def test_machine_finds_its_pool_behind_a_vpn_and_after_a_new_lease(tmp_path, mon
         join.process.terminate()
         join.wait()
         wan.run("desktop", "ip -4 address flush dev lan; ip address add 192.168.7.77/24 dev lan")
-        machines.start("laptop", "join").wait_for("Connected")
+        assert "10.8.0.2" not in machines.start("laptop", "join").wait_for("Connected to 192.168.7.77:4333").output
         assert "192.168.7.77:4333" in wan.run("laptop", "ss -Htn state established")
 
         # Another machine gets the old address, and refuses at once. A caller that tries only once must still succeed.

@@ -9,6 +9,7 @@ from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.network.connection import EventLoopThread, PersistentConnection, connect, subject
 from geartrain.pool import logs
 from geartrain.pool.logs import LogService, fetch_log
+from tests.network.test_client import wait_until
 
 
 @pytest.fixture
@@ -102,5 +103,11 @@ def test_default_invite_can_neither_request_nor_overhear_a_log(job_server, lapto
 
 @pytest.mark.extended
 def test_unknown_machine_is_told_from_those_online(job_server, laptop):
-    with pytest.raises(ConfigurationError, match="online: laptop"):
-        asyncio.run(fetch_log(job_server.invite, "latpop"))
+    def error(name):
+        with pytest.raises(ConfigurationError, match="online: laptop") as raised:
+            asyncio.run(fetch_log(job_server.invite, name))
+        return str(raised.value)
+
+    job_server.add_invite("attic")
+    wait_until(lambda: "no machine is invited as latpop" in error("latpop"))  # once the companion has started
+    assert "attic is not running `geartrain join`" in error("attic")

@@ -78,7 +78,7 @@ def join(
         return
     machine = Machine(loaded, workers, _print_with_time, remember)
     print_notes(
-        f"Joining the pool at {loaded.address} as {loaded.machine_name}. Ctrl-C leaves it.",
+        f"Joining the pool as {loaded.machine_name}. Ctrl-C leaves it.",
         _WARNING,
     )
     if asyncio.run(machine.run()) == signal.SIGINT:

@@ -50,6 +50,12 @@ def test_ignored_checkpoints_travel_and_other_ignored_files_do_not(write, tmp_pa
     assert not selection.unsent
 
 
+def test_a_folder_is_listed_as_held_back_only_if_it_has_other_files(write):
+    write("checkpoints/1/model.pt", "runs/model.pt", "runs/notes.txt")
+    held_back = ship().selection.held_back
+    assert "checkpoints" not in held_back and held_back["runs"] == "ignored by git (only its other files)"
+
+
 def test_a_restart_sends_all_that_the_job_has_written(write):
     write("notes.txt")
     first = ship()
