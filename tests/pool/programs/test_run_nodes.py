@@ -28,7 +28,7 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 loader = DataLoader(TensorDataset(torch.randn(32, 4), torch.randn(32, 1)), batch_size=8)
-for inputs, targets in gt.attach(model, optimizer).shard(loader):
+for inputs, targets in gt.attach(model, optimizer, strategy="ddp").shard(loader):
     optimizer.zero_grad()
     torch.nn.functional.mse_loss(model(inputs), targets).backward()
     optimizer.step()
