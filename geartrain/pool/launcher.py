@@ -170,8 +170,10 @@ class Launcher:
             size = format_size(sum(content.size for content in files.values()))
             line = f"sending {len(files)} file(s) ({size}) to {', '.join(sorted(self._machines))}"
             held_back = f", but not {secrets}" if secrets else ""
-            nodes = f" --nodes {self._request.nodes}" if self._is_program else ""  # which adds the checkpoints
-            self._say(f"{line}{held_back}; `geartrain run{nodes} --dry-run` lists them")
+            dry_run = "`geartrain run --dry-run`"
+            if self._is_program:  # which also gets the checkpoints
+                dry_run = f"`geartrain run --nodes {self._request.nodes} --dry-run`"
+            self._say(f"{line}{held_back}; {dry_run} lists them")
         elif self._request.may_be_elastic:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
