@@ -180,6 +180,12 @@ class Coordinator(RoundProtocol):
                 count += 1
         return count
 
+    def _machine_error(self, name: str) -> str:
+        """Return why `geartrain join` on a machine says that its node has just failed, in one line."""
+        heartbeat = read_heartbeats(self._transport, "machine", MachineReport).get(name)
+        error = None if heartbeat is None or heartbeat.message is None else heartbeat.message.error
+        return "; ".join(map(str.strip, (error or "")[:600].splitlines()))
+
     def _poll_members(self, is_finishing: bool) -> StepAction:
         if is_finishing and self.latest.end_step is None:
             self._publish(self.latest.replace(end_step=self.step))
@@ -540,7 +546,7 @@ class Coordinator(RoundProtocol):
         record = self.latest
         presence = self._presences.get(node.id)
         if presence is None or presence.main_id not in (self.node.id, None) or self._rival is not None:
-            self._remove(node, "failed")
+            self._remove(node, "failed", self._machine_error(node.name))
         elif presence.state is NodeState.LEFT:
             self._mentioned.add(node.id)
             if not record.is_finished or presence.state_id != record.state_id:

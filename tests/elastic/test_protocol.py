@@ -252,6 +252,17 @@ def test_the_first_step_never_waits_long_for_a_machine(state, seconds):
     assert job.now == pytest.approx(seconds, abs=0.3)
 
 
+def test_a_failure_has_the_cause_that_its_machine_reports():
+    job = SimulatedJob()
+    main, other = start_together(job)
+    name = job.record.members[1].name
+    other.kill()
+    report = MachineReport(state="failed", error="its process was killed\n  add memory")
+    main.heard["machine"][name] = (encode_heartbeat(name, report), job.now)
+    job.run_until(lambda: len(job.record.members) == 1)
+    assert job.record.events[-1].detail == "its process was killed; add memory"
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_the_others_go_back_with_a_restarted_main_node(is_killed):
     job = SimulatedJob()

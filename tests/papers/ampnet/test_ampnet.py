@@ -348,7 +348,8 @@ def test_losses_of_microbatches_that_a_checkpoint_drains_are_reported(tmp_path):
 
 def test_replicated_tree_model_resumes_exactly():
     report = gt.check_strategies(trees(), strategies="ampnet:replicas=2", workers=3, steps=2, batch=4)
-    assert report.status == "passed", str(report)
+    assert report.status == "unverified", str(report)  # no check has failed, but none knows its update rule
+    assert [outcome.status for outcome in report.outcomes if outcome.check == "resume"] == ["passed"]
 
 
 @pytest.mark.slow
