@@ -185,6 +185,8 @@ def test_a_node_that_was_cut_off_in_a_step_gets_the_state_again(server, repeats_
 
 def test_a_node_completes_all_rounds_of_its_step_before_it_stands_by(server):
     dismiss = {3: lambda node: node.node.adapter.node_ids.add(server.nodes[1].id)}
+    # Alone, the main node could commit further rounds before a busy machine lets the other read its last one.
+    dismiss[4] = lambda node: wait_until(lambda: server.nodes[1].rounds_by_num_nodes[2] == 3 * 2)
     first, second = start_pair(server, dismiss, repeats_steps=False)
     assert first.totals() == second.totals() == [expected_total(STEPS)] * 2
     assert second.node.rounds_by_num_nodes == {2: 3 * 2}

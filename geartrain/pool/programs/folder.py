@@ -242,11 +242,13 @@ class MirroredFolder:
         own = self._versions.get(change.name)
         if own is None:
             return True
-        merged = _merge(own.clock, change.clock)
-        if merged in (own.clock, change.clock):
-            return merged != own.clock
+        # Only the writers' own counts decide. The two machines may have heard of different changes that have lost.
+        if own.clock.get(writer, 0) >= change.clock.get(writer, 0):
+            return False
+        if change.clock.get(own.writer, 0) >= own.clock[own.writer]:
+            return True
         if own.writer < writer:
-            own.clock = merged
+            own.clock = _merge(own.clock, change.clock)
             if not is_quiet:
                 first, second = self._machine_names[own.writer], self._machine_names[writer]
                 self._warn(f"{first} and {second} have both written {change.name}; the version of {first} stays")

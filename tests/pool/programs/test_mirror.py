@@ -113,6 +113,14 @@ def test_of_two_versions_the_first_machines_stays_everywhere(folders, start, cap
     assert "same.txt" not in caplog.text
 
 
+def test_a_change_of_the_winning_version_counts_whatever_else_has_lost_to_that(folders):
+    main = MirroredFolder(MirroredPaths(folders[0], ()), 0, NAMES, time.time_ns())
+    write(folders[0], "log.txt", "main")
+    main.scan()
+    assert not main.consider(PathChange(name="log.txt", kind="file", size=1, clock={2: 1}), 2)
+    assert main.consider(PathChange(name="log.txt", kind="file", size=1, clock={0: 1, 1: 1}), 1)
+
+
 def test_the_users_files_are_neither_replaced_nor_deleted(folders, start, caplog):
     users = {"train.py": "code", "notes.txt": "notes", "train.py.from-pc1": "mine", ".hidden": "settings"}
     for folder in folders:
