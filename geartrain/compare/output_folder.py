@@ -321,6 +321,9 @@ def diff_configs(saved: Any, current: Any, path: str = "") -> list[str]:
         return [f"{path}: there {json.dumps(saved)}, here {json.dumps(current)}"]
     lines = []
     for key in saved | current:
+        # An option that a later release has added. Any other value than its default shows in the strategy's name.
+        if path.endswith("strategy_fields") and key not in saved and key != "framework":
+            continue
         key_path = f"{path}.{key}" if path else key
         lines += diff_configs(saved.get(key), current.get(key), key_path)
     return lines

@@ -20,6 +20,7 @@ CLI_ONLY = {
     "list",
     "model",
     "names",
+    "nodes",
     "out",
     "overwrite",
     "plot",

@@ -249,7 +249,7 @@ class MirroredFolder:
             return True
         if own.writer < writer:
             own.clock = _merge(own.clock, change.clock)
-            if not is_quiet:
+            if not is_quiet and not self._has_content(change):  # it may have arrived from a third machine meanwhile
                 first, second = self._machine_names[own.writer], self._machine_names[writer]
                 self._warn(f"{first} and {second} have both written {change.name}; the version of {first} stays")
         return writer <= own.writer
