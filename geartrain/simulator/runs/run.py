@@ -12,7 +12,6 @@ from geartrain.common.options import Option
 from geartrain.core.framework import FrameworkSpec
 from geartrain.core.splits import DEFAULT_BATCH_PER_WORKER
 from geartrain.core.strategy import Strategy
-from geartrain.runtime.launch.launch import current_launch
 from geartrain.simulator.cluster import Cluster
 from geartrain.simulator.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.simulator.compute.models import ComputeModel
@@ -157,6 +156,8 @@ class Run(BaseRun):
                     Option("cluster"),
                 )
             return
+        from geartrain.runtime.launch.launch import current_launch  # a prediction must not import PyTorch
+
         # A layout search needs a description of the real devices and links, and a pool has measured one.
         if not is_local and not isinstance(self.strategy, SearchesLayout) and not current_launch().is_on_pool:
             raise ConfigurationError(
