@@ -23,6 +23,11 @@ def is_extra_step():
     return any(loop.shield.is_extra for loop in ATTACHED_LOOPS.loops_of_this_thread())
 
 
+def is_filler():
+    """Return whether the caller's loop has no share, and so only repeats another node's row."""
+    return any(loop.assigned_weight == 0 for loop in ATTACHED_LOOPS.loops_of_this_thread())
+
+
 @dataclass
 class ScriptNode:
     """One node's view of the test, and afterwards its outcome. The script calls `on_batch` before each forward pass."""
@@ -41,8 +46,7 @@ class ScriptNode:
         if is_extra_step():
             self.num_extra_batches += 1
             return
-        # Without a share, it only repeats another node's row.
-        if not any(loop.assigned_weight == 0 for loop in ATTACHED_LOOPS.loops_of_this_thread()):
+        if not is_filler():
             self.batches.append(rows.tolist())
         time.sleep(self.seconds_per_sample * len(rows))
         if self.index == 0 and job.step == self.join_step and not self.may_join.is_set():

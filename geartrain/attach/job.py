@@ -313,6 +313,10 @@ class AttachedJob:
         if weight is None:
             [mean] = self.driver.means([number])
             return mean
+        step = self._progress.open_step
+        fillers = () if step is None or step.work.num_samples else step.work.microbatches
+        if weight <= sum(len(filler.samples) for filler in fillers):  # without a share, it has repeated another's rows
+            weight = 0.0
         weighted, mean_weight = self.driver.means([number * weight if weight else 0.0, float(weight)])
         return weighted / mean_weight if mean_weight else math.nan
 

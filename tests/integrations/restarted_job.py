@@ -24,6 +24,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, DistributedSampler
 
 import geartrain as gt
+from tests.script_nodes import is_extra_step, is_filler
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, make_model
 
 ROWS = 60
@@ -46,8 +47,11 @@ class Launch:
         return self.name in ("interrupted", "lasting")
 
     def on_batch(self, step, rows):
-        with open(f"../{self.name}.rows", "a") as file:
-            print(json.dumps([step, self.resumes, rows.tolist()]), file=file)
+        if is_extra_step():
+            return
+        if not is_filler():
+            with open(f"../{self.name}.rows", "a") as file:
+                print(json.dumps([step, self.resumes, rows.tolist()]), file=file)
         time.sleep(0.004 * len(rows))
         if self.name == "interrupted" and step >= INTERRUPT_STEP:
             signal.raise_signal(signal.SIGINT)

@@ -126,9 +126,11 @@ class Verifier(LoopObserver):
     def _first_trials(self, data: LoopData[Any]) -> _Test:
         assert data.source is not None, "otherwise no test is due"
         self._begin()  # so that a job which trains something else refuses it now, and one that ends waits for it
-        self._test = SplitTest(
-            divides=not (self._progress.plan.coupled_loss or self._node.wait_for_job().fails_on_parts)
-        )
+        plan = self._progress.plan
+        # A library with smaller batches runs a part in several passes, whose denominators it learns one by one.
+        has_one_pass = not plan.is_under_library or (plan.max_microbatch or math.inf) >= (plan.loader_batch or 0)
+        divides = not (plan.coupled_loss or self._node.wait_for_job().fails_on_parts)
+        self._test = SplitTest(divides=divides, reads_denominator=has_one_pass)
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:

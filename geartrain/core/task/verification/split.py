@@ -51,14 +51,15 @@ class SplitTest:
 
     Args:
         divides: False tests only for state, and allows no parts.
+        reads_denominator: False if this node could not weight its part by that.
 
     Attributes:
         usual_norm, usual_loss: See `AuditReport`.
     """
 
-    def __init__(self, *, divides: bool = True) -> None:
+    def __init__(self, *, divides: bool = True, reads_denominator: bool = True) -> None:
         self._divides = divides
-        self._can_read_denominator = True
+        self._can_read_denominator = reads_denominator
         self.usual_norm = 0.0
         self.usual_loss = 0.0
 
@@ -76,7 +77,7 @@ class SplitTest:
         for index, batches in enumerate(steps):
             if index == 0:  # the graph of a compiled loss hides its denominator
                 plain = yield Trial(batches=batches, conditions=Conditions.PLAIN)
-                self._can_read_denominator = plain.denominator is not None
+                self._can_read_denominator &= plain.denominator is not None
             trial = Trial(batches=batches)
             whole = yield trial
             self.note(whole.summary)
