@@ -293,6 +293,8 @@ def run_job(
             seconds = time.monotonic() - begin
             if match := STEP_LINE.match(line):
                 step = int(match[1])
+                if run.steps and run.steps[-1][1] == step:  # the script has repeated it with the lost node's samples
+                    run.steps.pop()
                 run.steps.append((seconds, step, float(match[2])))
                 progress.update(bar, completed=step, description=f"loss {match[2]}")
                 if not console.is_terminal and step % (num_steps // 4) == 0:

@@ -79,6 +79,7 @@ def counting_task(data):
         optimizer=lambda model: torch.optim.SGD(
             [{"params": model[0].parameters(), "lr": 6.0}, {"params": model[1].parameters()}], lr=0.0
         ),
+        coupled_loss=False,  # or the split test would read batches too
     )
 
 

@@ -27,7 +27,7 @@ from geartrain.pool.run_record import RunRequest
 from geartrain.pool.shipment import Shipment
 RunRequest.is_own_command = True
 run._prepare = lambda request, resume: (request.command, Shipment(request, request.command))
-request = RunRequest(command=["python", "-m", {PROGRAM!r}, *sys.argv[1:]], nodes=3, variables=["PYTHONPATH"])
+request = RunRequest(command=[sys.executable, "-m", {PROGRAM!r}, *sys.argv[1:]], nodes=3, variables=["PYTHONPATH"])
 sys.exit(run._launch(request, resume=False))
 """
 
