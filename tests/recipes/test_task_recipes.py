@@ -46,6 +46,8 @@ def task_of(name, clips=True):
         arguments["loss"] = lambda model, batch: (recipe.loss(model, batch), (batch["labels"] != -100).sum())
     if name == "detr":  # micro-batches cut the list of targets
         arguments["split_batch"] = lambda batch, start, stop: {key: value[start:stop] for key, value in batch.items()}
+    if name in ("resnet", "detr"):  # mixup pairs the samples, and DETR divides by the boxes of its batch
+        arguments["coupled_loss"] = False
     if name == "nanogpt":
         arguments["autocast"] = torch.float16
     return gt.Task(shuffle=False, **arguments)

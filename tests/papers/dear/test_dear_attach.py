@@ -34,7 +34,9 @@ def results(train, workers=2):
     ],
     ids=lambda settings: ",".join(settings) or "plain",
 )
-def test_attached_loop_matches_synchronous(text, settings):
+def test_attached_loop_matches_synchronous(text, settings, monkeypatch):
+    # Without `skip_unused`, these strategies give an unused parameter zeros. Plain `ddp` would leave it out.
+    monkeypatch.setattr("geartrain.comm.codecs.dense.Dense.keeps_negative_zero", False)
     actual = results(UserLoop(text, **settings))
     other = results(UserLoop("ddp", **settings))
     for rank in range(2):
