@@ -82,11 +82,14 @@ class FixedJob:
                     raise ConfigurationError("{}", "\n".join(map(_describe_refusal, self._supervisor.left_out(now))))
                 continue
             last_hope = now
+            if now - begin <= _QUIET_SECONDS:  # the machines are heard in any order
+                continue
             self._explain_left_out()
             missing = self._supervisor.num_missing(now)
-            if missing > 0 and missing != mentioned and now - begin > _QUIET_SECONDS:
+            if missing > 0 and missing != mentioned:
                 self._say(f"waiting for {missing} more machine(s); `geartrain status` lists those that are online")
                 mentioned = missing
+        self._explain_left_out()
         return attempt
 
     def _explain_left_out(self) -> None:
