@@ -1,6 +1,10 @@
 # An image for `geartrain join`; see docs/train/operations.md. It has been linted, but has never been built.
 FROM python:3.11-slim-bookworm
 
+# Triton compiles its kernels' launchers when a script first uses them, as with torch.compile.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc g++ libc6-dev && rm -rf /var/lib/apt/lists/*
+
 COPY pyproject.toml README.md LICENSE NOTICE /src/
 COPY geartrain /src/geartrain
 # Add the packages that your scripts import. PyTorch's wheels include CUDA, so the host needs only the driver.

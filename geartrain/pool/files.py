@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from geartrain.common.errors import RunError
 from geartrain.common.input_files import hash_file
-from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, FileContent, Manifest
+from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, FileContent
 
 _MAX_SNAPSHOT_BYTES = 2**26
 _PARALLEL_REQUESTS = 16
@@ -104,6 +104,10 @@ class FileCache:
     def path(self, content: FileContent) -> Path:
         """Return where a content is, once it has been fetched."""
         return self._folder / content.sha256
+
+    def copy(self, content: FileContent, target: Path) -> None:
+        """Write a content that has been fetched to a new file."""
+        shutil.copyfile(self.path(content), target)
 
     def missing(self, files: Mapping[str, FileContent]) -> dict[str, FileContent]:
         """Return the contents that must be fetched, each under one of its names."""
@@ -205,18 +209,6 @@ class FileCache:
             await asyncio.wait([future], timeout=_RETRY_SECONDS)
             if not before < self._last_answered < serial:
                 return
-
-
-def unpack(manifest: Manifest, cache: FileCache, folder: Path) -> None:
-    """Copy a job's files into `folder`, which must be empty."""
-    # Oldest first, so that the times of folders, and of creation, have about the same order.
-    for name, content in sorted(manifest.files.items(), key=lambda item: manifest.modified_ns.get(item[0], 0)):
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(cache.path(content), path)  # not a link, since the script may change it
-        path.chmod(0o755 if content.is_executable else 0o644)
-        if name in manifest.modified_ns:
-            os.utime(path, ns=(manifest.modified_ns[name],) * 2)
 
 
 async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:

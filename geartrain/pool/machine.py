@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import re
 import shlex
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from filelock import FileLock, Timeout
 from nats.aio.msg import Msg
@@ -28,13 +25,14 @@ from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import InviteRevokedError, PersistentConnection, subject
 from geartrain.network.invite import Invite
 from geartrain.pool.description import Describer
-from geartrain.pool.environment import RESUME_VARIABLE, script_environment
-from geartrain.pool.files import FileCache, unpack
+from geartrain.pool.files import FileCache
 from geartrain.pool.fixed.messages import Attempt, RankAssignment
+from geartrain.pool.helper_node import MAX_ERROR_LENGTH, HelperNode, local_command, supervise
+from geartrain.pool.job_folder import JobFolder
 from geartrain.pool.logs import LogService
 from geartrain.pool.machine_folder import MachineFolder
 from geartrain.pool.messages import FileContent, JobOffer, Manifest
-from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python, is_python
+from geartrain.pool.processes import default_num_ranks, default_num_workers
 from geartrain.pool.server import pool_folder
 
 FIRST_BACKOFF_SECONDS = 5.0
@@ -46,10 +44,6 @@ _PATIENCE_SECONDS = 10.0
 _QUIET_SECONDS = 3.0  # a shorter outage is not mentioned
 _REPLACE_SECONDS = 2.0  # of a launcher's silence, after which another one's job replaces its own
 _ABANDON_SECONDS = 30.0  # of its silence, after which its job is stopped
-_LEAVE_SECONDS = 5.0
-_LOG_TAIL_BYTES = 2**14
-_MAX_ERROR_LENGTH = 600
-_EXCEPTION_LINE = re.compile(r"^(?:\[rank\d+\]: )?((?:\w+\.)*\w*(?:Error|Exception)\b.*(?:\n {2}\S.*)*)", re.MULTILINE)
 
 
 @dataclass
@@ -282,18 +276,19 @@ class Machine:
         with ExitStack() as cleanup:  # not before an error is described, because it frees space
             try:
                 self._report = MachineReport(state="receiving files", job_id=job.offer.id)
-                folder = cleanup.enter_context(self._stored.open_job())
-                manifest = await self._receive(job, folder)
+                root = cleanup.enter_context(self._stored.open_job())
+                node = HelperNode(JobFolder(root, await self._receive(job)), self._stored.log)
+                await node.unpack(self._cache.copy, self._stored.kept_cache)
                 self._report = MachineReport(state="starting", job_id=job.offer.id)
                 if job.ranks is None:
-                    await self._run_node(job, manifest, folder)
+                    await self._run_node(job, node)
                 else:
-                    await self._run_ranks(job, manifest, folder)
+                    await self._run_ranks(job, node)
             except (GeartrainError, OSError) as error:
-                return self._stored.describe_error(error)[:_MAX_ERROR_LENGTH]
+                return self._stored.describe_error(error)[:MAX_ERROR_LENGTH]
         return None
 
-    async def _receive(self, job: _Job, folder: Path) -> Manifest:
+    async def _receive(self, job: _Job) -> Manifest:
         job.received = job.offer.manifest
         try:
             manifest = Manifest.model_validate_json(await self._cache.read(job.received))
@@ -307,32 +302,27 @@ class Machine:
             size = format_size(sum(content.size for content in missing.values()))
             self._say(f"Receiving {len(missing)} of {len(manifest.files)} file(s) ({size}).")
         await self._cache.fetch(missing, self._note_received)
-        # A thread cannot be cancelled, and must not write while the folder is deleted.
-        unpacking = asyncio.create_task(asyncio.to_thread(unpack, manifest, self._cache, folder))
-        try:
-            await asyncio.shield(unpacking)
-        finally:
-            await asyncio.wait([unpacking])
         return manifest
 
     def _note_received(self, fraction: float) -> None:
         self._report = self._report.replace(received=fraction)
 
-    async def _run_node(self, job: _Job, manifest: Manifest, folder: Path) -> None:
-        end_file = folder.with_name(f"{folder.name}.ended")
-        workers = self._num_workers or default_num_workers(_local_command(manifest))
-        script = self._start(manifest, folder, workers, end_file)
-        with self._logs.serving(self._stored.log, manifest.environment, job.offer.id):
-            await _supervise(script, end_file.exists)
-        code = script.poll()
-        if code and not end_file.exists():
-            raise RunError("{}", self._describe_failure(manifest, code))
+    async def _run_node(self, job: _Job, node: HelperNode) -> None:
+        manifest = node.folder.manifest
+        workers = self._num_workers or default_num_workers(local_command(manifest.command))
+        script = node.start(workers, invite_file=self._folder / "invite")
+        self._say(f"Started. Its output goes to {node.log}")
+        with self._logs.serving(node.log, manifest.environment, job.offer.id):
+            problem = await node.wait(script)
+        if problem is not None:
+            raise RunError("{}", problem)
 
-    async def _run_ranks(self, job: _Job, manifest: Manifest, folder: Path) -> None:
+    async def _run_ranks(self, job: _Job, node: HelperNode) -> None:
         """Wait for an attempt of a fixed job, and run this machine's ranks until they or the attempt end."""
         assert job.offer.fixed is not None and job.ranks is not None, "it is a fixed job"
         kind = job.offer.fixed.kind
-        workers = self._num_workers or default_num_ranks(_local_command(manifest), is_program=kind == "program")
+        manifest = node.folder.manifest
+        workers = self._num_workers or default_num_ranks(manifest.command, is_program=kind == "program")
         job.report_ranks(is_ready=True, workers=workers)
         self._report = MachineReport()
         last_exit = job.ranks.last_exit
@@ -346,79 +336,17 @@ class Machine:
         self._report = MachineReport(state="training")
         assignment = RankAssignment(kind=kind, attempt=attempt, invite_file=self._folder / "invite")
         try:
-            script = self._start(manifest, folder, assignment.variables(job.ranks.id), end_file=None)
+            script = node.start(assignment.variables(job.ranks.id), invite_file=None)
         except (GeartrainError, OSError) as error:
             job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=1, error=str(error)))
             raise
-        with self._logs.serving(self._stored.log, manifest.environment, job.offer.id):
-            await _supervise(script, lambda: job.attempt != attempt)
+        self._say(f"Started. Its output goes to {node.log}")
+        with self._logs.serving(node.log, manifest.environment, job.offer.id):
+            await supervise(script, lambda: job.attempt != attempt)
         if job.attempt == attempt:
             code = script.poll() or 0
-            problem = self._describe_failure(manifest, code) if code else ""
+            problem = node.describe_failure(code) if code else ""
             self._last_error = problem or self._last_error
             job.report_ranks(last_exit=RanksExit(attempt_id=attempt.id, code=code, error=problem))
         while job.attempt == attempt:  # most jobs end now, and need no new folder
             await asyncio.sleep(_POLL_SECONDS)
-
-    def _start(
-        self, manifest: Manifest, folder: Path, workers: int | Sequence[Mapping[str, str]], end_file: Path | None
-    ) -> ScriptProcesses:
-        environment = os.environ | manifest.environment
-        environment |= script_environment(environment, end_file=end_file, strategy=manifest.strategy)
-        environment |= manifest.seeds.variables(folder.with_name(f"{folder.name}.starts"))
-        environment.update(PYTHONUNBUFFERED="1", PWD=str(folder))
-        for name in ("GEARTRAIN_JOIN", "GEARTRAIN_MAIN", RESUME_VARIABLE):
-            environment.pop(name, None)
-        if end_file is not None:
-            environment["GEARTRAIN_JOIN"] = str(self._folder / "invite")
-        with self._stored.log.open("wb") as log:
-            script = ScriptProcesses(_local_command(manifest), environment, workers, folder=folder, log=log)
-        self._say(f"Started. Its output goes to {self._stored.log}")
-        return script
-
-    def _describe_failure(self, manifest: Manifest, code: int) -> str:
-        problem = describe_failure(self._stored.log, code, _local_command(manifest)[0])
-        return redact_secrets(problem, manifest.secret_values)
-
-
-def _local_command(manifest: Manifest) -> list[str]:
-    command = list(manifest.command)
-    if command[0] == "python":
-        command[0] = find_python()
-    elif command[0].endswith(".py"):
-        command.insert(0, find_python())
-    return command
-
-
-async def _supervise(script: ScriptProcesses, is_over: Callable[[], bool]) -> None:
-    """Wait until the processes end or their work is over, and leave none of them behind."""
-    try:
-        while script.poll() is None and not is_over():
-            await asyncio.sleep(_POLL_SECONDS)
-    except asyncio.CancelledError:
-        script.send_signal(signal.SIGTERM)  # a node that says goodbye spares the others a wait
-        deadline = time.monotonic() + _LEAVE_SECONDS
-        while script.poll() is None and not is_over() and time.monotonic() < deadline:
-            await asyncio.sleep(_POLL_SECONDS)
-        raise
-    finally:
-        script.kill()
-
-
-def describe_failure(log_path: Path, code: int, program: str) -> str:
-    """Return the error with which the output of `program` ends, and what to do about a missing package or file."""
-    with log_path.open("rb") as log:
-        log.seek(max(0, log_path.stat().st_size - _LOG_TAIL_BYTES))
-        text = log.read().decode(errors="replace").strip()
-    if code == 128 + signal.SIGKILL:
-        return "its process was killed, perhaps because the machine ran out of memory"
-    errors = _EXCEPTION_LINE.findall(text)
-    last_line = text.splitlines()[-1].strip() if text else "no output"
-    problem = (errors[-1] if errors else f"exit code {code}, after: {last_line}")[: _MAX_ERROR_LENGTH - 150]
-    if "No module named" in problem:
-        if is_python(program):
-            return f"{problem}\n  install it on that machine, for {program}"
-        return f"{problem}\n  add it to the environment that {program} uses on that machine"
-    if re.search("No such file|FileNotFound|not a local folder|does not exist", problem):
-        return f"{problem}\n  to send a file or a folder, use `geartrain run --include PATH`"
-    return problem

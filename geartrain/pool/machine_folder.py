@@ -1,7 +1,8 @@
 """What a pool stores on a machine that runs `join`, and when it is deleted.
 
 machines/NAME/files/SHA256    the received contents. Those that a job does not use are limited in size and age
-machines/NAME/jobs/ID/        the working folder of one start of a script, which goes when the script has ended
+machines/NAME/jobs/ID/        the `JobFolder` of one start of a script, which goes when the script has ended
+machines/NAME/cache/          the "~/.cache" of such a folder, on a machine that has none
 machines/NAME/node.log        the output of the last start. `last-output.txt` has the end of the job's, without secrets
 """
 
@@ -38,13 +39,14 @@ class MachineFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.cache = path / "files"
+        self.kept_cache = path / "cache"
         self.log = path / "node.log"
         self._jobs = path / "jobs"
         self._lock = FileLock(path / "job.lock", blocking=False)
 
     @contextmanager
     def open_job(self) -> Iterator[Path]:
-        """Yield an empty working folder, and delete it afterwards."""
+        """Yield an empty folder, and delete it afterwards."""
         with self._lock:
             _remove(self._jobs)  # left by a `join` that was killed
             for parent in (self.cache, self._jobs):
@@ -99,7 +101,7 @@ class MachineFolder:
         Raises:
             ConfigurationError: If a job is running.
         """
-        paths = (self.cache, self._jobs, self.log, self.path / LAST_OUTPUT_FILE)
+        paths = (self.cache, self.kept_cache, self._jobs, self.log, self.path / LAST_OUTPUT_FILE)
         try:
             with self._lock:
                 for path in paths:

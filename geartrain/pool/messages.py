@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import re
+from typing import Annotated, Self
 
-from pydantic import AfterValidator, Field, NonNegativeInt
+from pydantic import AfterValidator, Field, NonNegativeInt, model_validator
 
 from geartrain.common.job_record import Identifier, Message
 from geartrain.common.redaction import secret_values
@@ -21,6 +22,12 @@ def check_relative_path(path: str) -> str:
     return path
 
 
+def strip_parents(name: str) -> str:
+    """Return a file's name without the "../" with which it begins."""
+    return re.sub(r"\A(?:\.\./)+", "", name)
+
+
+RelativePath = Annotated[str, AfterValidator(check_relative_path)]
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 
@@ -36,18 +43,32 @@ class Manifest(Message):
     """What a machine needs in order to help with a job. It is sent like a file, but never stored.
 
     Attributes:
-        command: Runs in the folder with the files. A first word "python" stands for the machine's own interpreter.
+        command: Runs in the working folder. A first word "python" stands for the machine's own interpreter.
+        files: By their paths from the working folder, such as "../data/train.txt".
+        working_folder, home: The main machine's, from its root. See `JobFolder`.
+        home_paths: What a script finds below "~" in place of its machine's own files.
         environment: The variables that the user has asked to send.
         strategy: Replaces `auto`.
         modified_ns: The times of some files, by which a program may choose its newest checkpoint.
     """
 
     command: Annotated[tuple[str, ...], Field(min_length=1)]
-    files: dict[Annotated[str, AfterValidator(check_relative_path)], FileContent]
+    files: dict[str, FileContent]
+    working_folder: tuple[RelativePath, ...] = ()
+    home: tuple[RelativePath, ...] = ()
+    home_paths: tuple[RelativePath, ...] = ()
     environment: dict[str, str] = Field(default_factory=dict)
     strategy: str | None = None
     seeds: JobSeeds = JobSeeds()
     modified_ns: dict[str, int] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_names(self) -> Self:
+        for name in self.files:
+            check_relative_path(strip_parents(name))
+            if name.split("/").count("..") > len(self.working_folder):
+                raise ValueError(f"{name!r} leads out of the job's folder")
+        return self
 
     @property
     def secret_values(self) -> list[str]:

@@ -15,13 +15,12 @@ from pathlib import Path
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_size
 from geartrain.pool.gitignore import GitIgnore
-from geartrain.pool.messages import check_relative_path
+from geartrain.pool.messages import check_relative_path, strip_parents
 from geartrain.pool.secret_files import SecretSearch, has_secret_name
 
 MAX_BYTES = 500_000_000
 MAX_FILES = 20_000
 
-_OUTSIDE_FOLDER = ".geartrain-inputs"  # on other machines, for the files from outside the working folder
 _SHOWN_FILES = 5
 _MAX_EDITED_BYTES = 2**20
 _SOURCE_SUFFIXES = (".py", ".sh", ".toml", ".yaml", ".yml", ".ipynb")
@@ -67,7 +66,8 @@ class FileSelection:
         outputs: The modification time in nanoseconds of each file that an earlier run has created, by its name.
 
     Attributes:
-        files: The local path of each file, by its name in the job's folder.
+        files: The local path of each file, by its name, which is its path from `folder`.
+        home_paths: What `include` names in the user's home folder, by its path from there.
         arguments: The arguments for other machines, on which absolute paths differ.
         held_back: Why a file or a whole folder is not sent, by its name.
         secrets: The names of the files that were left out because they look like secrets.
@@ -87,21 +87,22 @@ class FileSelection:
         self.files: dict[str, Path] = {}
         self.held_back: dict[str, str] = {}
         self.secrets: set[str] = set()
+        self.home_paths: set[str] = set()
         self.unsent: set[str] = set()
         self.outside_outputs: set[str] = set()
         self._time_ns = time.time_ns()
         self._folder = folder
         self._exclude = [os.path.normpath(pattern) for pattern in exclude]
         self._outputs = outputs or {}
-        self._outside: dict[Path, str] = {}
         self._sizes: dict[str, int] = {}
         self._unsearched: set[str] = set()  # the user has included them by their own names
         self._git = GitIgnore(folder)
 
+        self._included_paths = [locate(text, folder) for text in include]
         for text in include:
             self._add_included(text)
         self._included = set(self.files)
-        self._add_folder(folder, "", is_named=False)
+        self._add_folder(folder, is_named=False)
         self.arguments = [self._add_argument(*pair) for pair in pairwise(["", *arguments])]
         self._update_held_back()
 
@@ -183,16 +184,22 @@ class FileSelection:
         return any(name not in self.files and name not in self.held_back for name in names)
 
     def _add_included(self, text: str) -> None:
-        path = Path(os.path.normpath(self._folder / Path(text).expanduser()))
+        path = locate(text, self._folder)
         if not path.exists():
             raise ConfigurationError("cannot include {!r}, because it does not exist", text)
-        name = self._name_of(path) or self._name_outside(path)
+        files = {self._name_of(path): path} if path.is_file() else dict(self._walk(path, self._environment_reason))
         if path.is_file():
-            self.files[name] = path
-            self._unsearched.add(name)
-            return
-        for child_name, child in self._walk(path, "" if name == "." else f"{name}/", self._environment_reason):
-            self._add_file(child_name, child)
+            self.files.update(files)
+            self._unsearched.update(files)
+        else:
+            for name, child in files.items():
+                self._add_file(name, child)
+        home = home_folder()
+        if home.is_relative_to(path):
+            sent = (child for name, child in files.items() if name in self.files and child.is_relative_to(home))
+            self.home_paths.update(child.relative_to(home).parts[0] for child in sent)
+        elif path.is_relative_to(home):
+            self.home_paths.add(path.relative_to(home).as_posix())
 
     def _add_argument(self, previous: str, argument: str) -> str:
         """Add what an argument names, and return it with the paths of other machines."""
@@ -207,42 +214,37 @@ class FileSelection:
         return "".join(words)
 
     def _add_word(self, word: str, option: str) -> str:
-        path = Path(os.path.normpath(self._folder / os.path.expanduser(word)))
+        path = locate(word, self._folder)
         name = self._name_of(path)
-        if not word or self._is_excluded(name or word):
+        is_inside = path.is_relative_to(self._folder)
+        if not word or self._is_excluded(name if is_inside else word):
             return word
-        if name is None and os.path.isfile(path) and not os.access(path, os.X_OK):
-            name = self._name_outside(path)  # a program or a folder from elsewhere is the other machine's own
         if _OUTPUT_OPTION.fullmatch(option) and not Path(os.path.realpath(path)).is_relative_to(self._folder.resolve()):
             self.outside_outputs.add(word)
-        is_output = _names_output(option, path) and path.is_relative_to(self._folder)
-        if name is not None and os.path.isfile(path):
+        is_output = _names_output(option, path) and is_inside
+        is_in_job = is_inside or any(path.is_relative_to(folder) for folder in self._included_paths)
+        if os.path.isfile(path) and (is_in_job or not os.access(path, os.X_OK)):  # each machine has its own programs
+            is_in_job = True
             if is_output and self._git.ignores(name):
                 self.unsent.add(word)
             else:
                 self._add_file(name, path)
         elif os.path.isdir(path) and name != ".":
-            if name is None:
-                self.held_back[word] = "a folder outside this one"
-            elif not is_output and self._generated_reason(name, path, is_folder=True) is None:
-                self._add_folder(path, f"{name}/", is_named=True)
+            if is_in_job and not is_output and self._generated_reason(name, path, is_folder=True) is None:
+                self._add_folder(path, is_named=True)
             prefix = os.path.join(path, "")
             if not any(str(local).startswith(prefix) for local in self.files.values()):
                 self.unsent.add(word)
-        return name if name is not None and word.startswith(("/", "~", "..")) else word
+                if not is_in_job:
+                    self.held_back[word] = "a folder outside this one"
+            elif not self._folder.is_relative_to(path):
+                is_in_job = is_in_job or any(included.is_relative_to(path) for included in self._included_paths)
+        return name if is_in_job and word.startswith(("/", "~")) else word
 
-    def _name_of(self, path: Path) -> str | None:
-        """Return the name of an absolute path in the job's folder, if it has one."""
-        for local, name in {self._folder: ".", **self._outside}.items():
-            if path.is_relative_to(local):
-                return (name / path.relative_to(local)).as_posix()
-        return None
+    def _name_of(self, path: Path) -> str:
+        return os.path.relpath(path, self._folder)
 
-    def _name_outside(self, path: Path) -> str:
-        self._outside[path] = f"{_OUTSIDE_FOLDER}/{len(self._outside)}/{path.name}"
-        return self._outside[path]
-
-    def _add_folder(self, folder: Path, prefix: str, *, is_named: bool) -> None:
+    def _add_folder(self, folder: Path, *, is_named: bool) -> None:
         def reason_to_skip(name: str, path: Path, *, is_folder: bool) -> str | None:
             if self._is_excluded(name):
                 return "excluded"
@@ -252,7 +254,7 @@ class FileSelection:
                 return reason
             return self._generated_reason(name, path, is_folder=is_folder)
 
-        for name, path in self._walk(folder, prefix, reason_to_skip):
+        for name, path in self._walk(folder, reason_to_skip):
             if len(self.files) > MAX_FILES + len(self._included):
                 return
             self._add_file(name, path)
@@ -271,12 +273,13 @@ class FileSelection:
                 return "a link to a file that is held back"
         return None
 
-    def _walk(self, folder: Path, prefix: str, reason_to_skip: Callable[..., str | None]) -> Iterator[tuple[str, Path]]:
+    def _walk(self, folder: Path, reason_to_skip: Callable[..., str | None]) -> Iterator[tuple[str, Path]]:
         """Yield the name and the path of each regular file. Links to folders are not followed."""
         try:
             entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
         except OSError:
             return
+        prefix = "" if folder == self._folder else f"{self._name_of(folder)}/"
         for entry in entries:
             name = prefix + entry.name
             path = folder / entry.name
@@ -284,7 +287,7 @@ class FileSelection:
             if (reason := reason_to_skip(name, path, is_folder=is_folder)) is not None:
                 self.held_back[name] = reason
             elif is_folder:
-                yield from self._walk(path, f"{name}/", reason_to_skip)
+                yield from self._walk(path, reason_to_skip)
             elif entry.is_file(follow_symlinks=False) or os.path.isfile(path):
                 yield name, path
             else:
@@ -292,7 +295,7 @@ class FileSelection:
 
     def _add_file(self, name: str, path: Path) -> None:
         try:
-            check_relative_path(name)
+            check_relative_path(strip_parents(name))
             size = path.stat().st_size
         except (ValueError, OSError):
             self.held_back[name] = "unreadable, or its name has unusual characters"
@@ -321,6 +324,18 @@ class FileSelection:
         if _GENERATED_NAME.match(path.name):
             return "generated by a program"
         return _OUTPUT if is_folder and _has_any(path, _OUTPUT_MARKERS) else None
+
+
+def home_folder() -> Path:
+    """Return the user's home folder. Like the working folder, its path has no links."""
+    return Path(os.path.realpath(os.path.expanduser("~")))
+
+
+def locate(text: str, folder: Path) -> Path:
+    """Return the absolute path that `text` stands for in the working folder `folder`."""
+    path = Path(os.path.normpath(folder / os.path.expanduser(text)))
+    home = os.path.expanduser("~")
+    return home_folder() / path.relative_to(home) if path.is_relative_to(home) else path
 
 
 def is_excluded(name: str, patterns: Sequence[str]) -> bool:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,11 +12,12 @@ from geartrain.common.invite_redaction import REDACTED
 from geartrain.common.redaction import redact_arguments
 from geartrain.pool.files import FileSource
 from geartrain.pool.messages import Manifest
+from geartrain.pool.missing_inputs import advise_on_inputs
 from geartrain.pool.processes import is_python
 from geartrain.pool.run_record import LastRunRecord, RecordFile, RunRequest
 from geartrain.pool.secret_files import SecretSearch
 from geartrain.pool.seeds import JobSeeds
-from geartrain.pool.selection import FileSelection
+from geartrain.pool.selection import FileSelection, home_folder
 
 _LAST_SAVE_NS = 30 * 10**9  # for which a script may still write after its launcher was killed
 _SHOWN_SECRETS = 2
@@ -45,6 +44,7 @@ class Shipment:
             if name not in os.environ:
                 raise ConfigurationError("cannot send the variable {!r}, because it is not set; give its name", name)
         self.request = request
+        self._folder = Path.cwd()
         self.job_variables: dict[str, str] = {}
         self.variables = {name: os.environ[name] for name in request.variables}
         self._arguments = redact_arguments(node_command, kept=self.variables.values())
@@ -72,6 +72,9 @@ class Shipment:
         return Manifest(
             command=tuple(self.command),
             files=source.add_files(self.selection.files, self._known_hashes),
+            working_folder=_portable_parts(self._folder),
+            home=_portable_parts(home_folder()) if self.selection.home_paths else (),
+            home_paths=tuple(sorted(filter(_is_portable, self.selection.home_paths))),
             environment=self.variables | self.job_variables,
             strategy=self.request.strategy,
             seeds=seeds,
@@ -97,11 +100,7 @@ class Shipment:
 
     def advise(self, error: str) -> list[str]:
         """Return what the user could also send, given the error of another machine."""
-        unsent = sorted(self.selection.unsent | self.selection.secrets)
-        named = [name for name in unsent if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", error)]
-        advice = [
-            f"{name} was not sent; to send it, use `geartrain run --include {shlex.quote(name)}`" for name in named
-        ]
+        advice = advise_on_inputs(error, self.selection)
         if "No module named" in error:
             if "PYTHONPATH" in os.environ.keys() - self.variables:
                 advice.append("or, if it is on your PYTHONPATH, use `geartrain run --env PYTHONPATH`")
@@ -114,4 +113,12 @@ class Shipment:
 
     def _select_files(self, outputs: dict[str, int]) -> FileSelection:
         include, exclude = self.request.include, self.request.exclude
-        return FileSelection(Path.cwd(), self._arguments, include=include, exclude=exclude, outputs=outputs)
+        return FileSelection(self._folder, self._arguments, include=include, exclude=exclude, outputs=outputs)
+
+
+def _is_portable(name: str) -> bool:
+    return name.isprintable() and "\\" not in name
+
+
+def _portable_parts(folder: Path) -> tuple[str, ...]:
+    return tuple(part if _is_portable(part) else "_" for part in folder.parts[1:])

@@ -9,7 +9,6 @@ import psutil
 import pytest
 
 from benchmarks.common.wan import Wan
-from geartrain.pool.machine import describe_failure
 from geartrain.pool.processes import default_num_workers
 from tests.network.test_client import wait_until
 from tests.pool.machines import Machines
@@ -204,16 +203,3 @@ def test_script_gets_one_worker_per_gpu(tmp_path, monkeypatch, command, visible,
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert default_num_workers(command.split()) == expected
-
-
-@pytest.mark.parametrize(
-    ("program", "advice"),
-    [
-        ("/env/bin/python3", "install it on that machine, for /env/bin/python3"),
-        ("uv", "add it to the environment that uv uses on that machine"),
-    ],
-)
-def test_advice_for_a_missing_package_names_the_environment_of_the_command(tmp_path, program, advice):
-    error = "ModuleNotFoundError: No module named 'trl'"
-    (tmp_path / "node.log").write_text(error)
-    assert describe_failure(tmp_path / "node.log", 1, program) == f"{error}\n  {advice}"

@@ -13,7 +13,8 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import RunError
 from geartrain.pool import files as files_module
-from geartrain.pool.files import FileCache, FileSource, unpack
+from geartrain.pool.files import FileCache, FileSource
+from geartrain.pool.job_folder import JobFolder
 from geartrain.pool.messages import CHUNK_BYTES, ChunkRequest, Manifest
 
 HOSTILE_NAMES = ["../x", "a/../../x", "/etc/x", "//x", "", ".", "..", "a/", "a//b", "a/./b", "a\0", "..\\x", "a\x1b[2J"]
@@ -46,7 +47,9 @@ def transfer(source, manifest, root, loss=0.0):
     fractions = []
     asyncio.run(cache.fetch(manifest.files, fractions.append))
     assert fractions == sorted(fractions) and all(0 <= fraction < 1 for fraction in fractions)
-    unpack(manifest, cache, root / "job")
+    folder = JobFolder(root / "start", manifest)
+    folder.unpack(cache.copy, root / "kept")
+    folder.working.rename(root / "job")
     return requested
 
 

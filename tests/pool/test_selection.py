@@ -138,7 +138,7 @@ def test_paths_in_arguments_are_valid_on_other_machines(project, tmp_path):
         text: tmp_path / "corpus" / "a.txt",
         "train.py": project / "train.py",
     }
-    assert (script, out, others) == ("train.py", "out", kept)
+    assert (book, text, script, out, others) == ("--book=../book.txt", "../corpus/a.txt", "train.py", "out", kept)
 
 
 def test_large_folder_is_refused_with_its_largest_files(project, monkeypatch):

@@ -7,7 +7,8 @@ import pytest
 
 from geartrain.cli.commands.run import run
 from geartrain.common.errors import ConfigurationError
-from geartrain.pool.files import FileCache, FileSource, unpack
+from geartrain.pool.files import FileCache, FileSource
+from geartrain.pool.job_folder import JobFolder
 from geartrain.pool.programs import shipment as shipment_module
 from geartrain.pool.programs.paths import save_written_files
 from geartrain.pool.programs.shipment import ProgramShipment
@@ -71,8 +72,9 @@ def test_checkpoints_keep_their_times(write, tmp_path):
     cache = FileCache(tmp_path, None)
     for name, content in manifest.files.items():
         cache.path(content).write_text(name)
-    unpack(manifest, cache, tmp_path / "job")
-    assert [(tmp_path / "job" / name).stat().st_mtime_ns for name in ("new.pt", "old.pt")] == [
+    folder = JobFolder(tmp_path / "job", manifest)
+    folder.unpack(cache.copy, tmp_path / "kept")
+    assert [(folder.working / name).stat().st_mtime_ns for name in ("new.pt", "old.pt")] == [
         os.stat("new.pt").st_mtime_ns,
         5 * 10**9,
     ]
