@@ -29,6 +29,7 @@ from geartrain.core.strategy import Strategy
 from geartrain.pool.environment import script_seed
 
 if TYPE_CHECKING:
+    from geartrain.attach.elastic.node_noise import NodeNoise
     from geartrain.attach.guards.loss_guard import LossGuard
     from geartrain.attach.row_data import RowData
     from geartrain.attach.verification.loop_data import LoopData
@@ -171,6 +172,7 @@ class StepDriver(LoopObserver):
         self.has_started = False
         self._stop_loading: Callable[[], None] = lambda: None
         self._num_skipped_batches = 0
+        self._noise: NodeNoise | None = None
 
     @property
     def step(self) -> int:
@@ -200,6 +202,7 @@ class StepDriver(LoopObserver):
             data: Builds the items of tests. None if the items have no samples.
         """
         pace = self.dispatcher.step_hooks.pace
+        is_first = True
         while wants_step():
             # Between two steps, the workers agree on a new epoch's order, write a checkpoint if one is due, and get
             # their shares. A node that joins gets the job's state here, and so jumps to the job's position.
@@ -217,6 +220,8 @@ class StepDriver(LoopObserver):
                 self._end_step()
                 continue
 
+            self._begin_own_noise(data, begins_epoch=is_first)
+            is_first = False
             self._shielded(self.dispatcher.shield.check)  # the script may have unfrozen parameters for this epoch
             if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
                 yield from self.provider.make_up_lost_shares(load_past)
@@ -249,6 +254,18 @@ class StepDriver(LoopObserver):
                 if self.dispatcher.shield.settle():  # only this node has skipped its batch
                     continue
             self._end_step()
+
+    def _begin_own_noise(self, data: LoopData[Any] | None, *, begins_epoch: bool) -> None:
+        role = self.ctx.node_role
+        if not role.is_elastic or (role.owns_run and self.ctx.rank == 0):
+            return
+        if self._noise is None:
+            from geartrain.attach.elastic.node_noise import NodeNoise
+
+            self._noise = NodeNoise(self.progress)
+        if begins_epoch:
+            self._noise.begin_epoch(None if data is None else data.source)
+        self._noise.begin_step()
 
     def begin_step(self) -> OpenStep | None:
         """Open the next step, unless one is open and not yet taken. Return None if the job has no more."""
@@ -363,6 +380,8 @@ class StepDriver(LoopObserver):
     def _end_step(self) -> None:
         self._shielded(self.dispatcher.end_iteration)
         step = self.progress.end_step()
+        if self._noise is not None:
+            self._noise.end_step()
         self._shielded(lambda: self.provider.end_step(step, self.observer.save_before_exit))
 
     def planned_share(self, steps_ahead: int) -> BatchShare:

@@ -1,6 +1,7 @@
 """Ordinary losses, state and faults on two nodes: the job gives the model of a plain loop, with or without help."""
 
 import logging
+import random
 import time
 from contextlib import nullcontext
 from functools import partial
@@ -10,11 +11,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 import geartrain as gt
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes
+from tests.script_nodes import is_extra_step, is_filler, run_nodes
 from tests.trainer.example_loops import INPUTS, Unattached, flat_weights, ignore_batch, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -205,3 +206,112 @@ def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
     main, other, _ = run(script, tmp_path)
     torch.testing.assert_close(main.result, train(Unattached, class_weights, epochs=2))
     assert other.rows and len(main.metrics["compiled"]) == 9  # all but the audit step
+
+
+def train_with_generators(attach, node, num_workers):
+    """Return the weights, and all numbers that the real steps have drawn."""
+    in_loop, legacy, in_collator = np.random.default_rng(0), np.random.RandomState(1), random.Random(2)
+    for_torch = torch.Generator().manual_seed(3)
+    between_steps = np.random.default_rng(4)
+
+    class Noisy(TensorDataset):
+        generator = np.random.default_rng(5)
+
+        def __getitem__(self, index):
+            return (*super().__getitem__(index), self.generator.random(), np.random.random())
+
+    def collate(samples):
+        return *default_collate(samples), torch.tensor([in_collator.random() for _ in samples], dtype=torch.float64)
+
+    def start_worker(worker):
+        np.random.seed(worker + 100 * epoch)
+        Noisy.generator = np.random.default_rng(worker + 100 * epoch + 50)
+
+    torch.manual_seed(0)
+    np.random.seed(9)
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    options = {"collate_fn": collate, "num_workers": num_workers, "worker_init_fn": start_worker}
+    drawn = []
+    with attach(model, optimizer) as job:
+        loader = job.shard(DataLoader(Noisy(*DATASET.tensors), 12, **options))
+        for epoch in job.epochs(3):
+            torch.manual_seed(epoch)
+            in_collator.seed(epoch)
+            node.metrics[f"epoch {epoch}"] = between_steps.random()
+            for rows, targets, *loaded in loader:
+                node.on_batch(job, rows)
+                size = len(rows)
+                noise = [torch.tensor(each) for each in (in_loop.normal(size=size), legacy.rand(size))]
+                noise += [torch.rand(size, generator=for_torch, dtype=torch.float64), torch.rand(size).double()]
+                noise = torch.stack(noise + loaded, dim=1)
+                optimizer.zero_grad()
+                F.cross_entropy(model(INPUTS[rows] * noise.mean(1, keepdim=True).float()), targets).backward()
+                optimizer.step()
+                if job.step > 1 and not (is_extra_step() or is_filler()):  # an audit seeds all generators alike
+                    drawn += noise.flatten().tolist()
+    return drawn
+
+
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_nodes_draw_other_noise_from_the_scripts_own_generators(num_workers, tmp_path):
+    main, other, log = run(partial(train_with_generators, num_workers=num_workers), tmp_path)
+    assert len(other.rows) > 20 and "evicted" not in log
+    assert not set(main.result) & set(other.result)
+    assert all(main.metrics[f"epoch {epoch}"] == other.metrics[f"epoch {epoch}"] for epoch in range(3))
+
+
+@pytest.mark.parametrize("kind", ["sampler", "stream"])
+def test_a_late_node_follows_an_order_that_the_scripts_own_generator_draws(kind, tmp_path):
+    class Shuffled(IterableDataset):
+        def __init__(self, get):
+            self.get = get
+            self.generator = np.random.default_rng(0)
+            self.python = random.Random(0)
+
+        def __len__(self):
+            return 60
+
+        def __iter__(self):
+            rows = self.generator.permutation(60).tolist()
+            self.python.shuffle(rows)
+            return map(self.get, rows)
+
+    def train_in_order(attach, on_batch=ignore_batch):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        job = attach(model, optimizer)
+        if kind == "sampler":
+            loader = job.shard(DataLoader(DATASET, 12, sampler=Shuffled(int)))
+        else:
+            loader = job.shard(DataLoader(Shuffled(DATASET.__getitem__), 12))
+        with job if attach is not Unattached else nullcontext():
+            for _ in job.epochs(6):
+                for rows, targets in loader:
+                    on_batch(job, rows)
+                    optimizer.zero_grad()
+                    F.cross_entropy(model(INPUTS[rows]), targets).backward()
+                    optimizer.step()
+        return flat_weights(model)
+
+    main, other, _ = run(lambda attach, node: train_in_order(attach, node.on_batch), tmp_path, min_nodes=1, join_step=7)
+    torch.testing.assert_close(main.result, train_in_order(Unattached))
+    assert len(other.rows) > 20
+
+
+def test_nodes_draw_other_rows_from_the_scripts_own_generator(tmp_path):
+    def script(attach, node):
+        generator = np.random.default_rng(0)
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        with attach(model, optimizer) as job:
+            for _ in job.steps(12, batch_size=12):
+                rows = torch.tensor(generator.integers(2**40, size=len(job.share)))
+                node.on_batch(job, rows)
+                optimizer.zero_grad()
+                model(INPUTS[rows % 60]).square().mean().backward()
+                optimizer.step()
+
+    main, other, _ = run(script, tmp_path)
+    assert len(other.rows) > 20
+    assert len(set(main.rows + other.rows)) == 12 * 12

@@ -7,21 +7,26 @@ import itertools
 import math
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from geartrain.attach.data.position import reseed
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import require_attributes, require_names
 from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.rng import fork_rng
+
+if TYPE_CHECKING:
+    from geartrain.core.task.own_generators import OwnGenerator
 
 SampleOrder = list[Tensor]
 """The states of PyTorch's global CPU generator and of the loader's own, which decide the order of an epoch."""
@@ -84,7 +89,11 @@ class BatchSource:
         self._requests = _Requests()
         self._index_loader: DataLoader[Any] | None = None
         self._num_epochs_read = 0
-        self.generators = self._find_generators()
+        self._worker_salt: int | None = None
+        self._epoch_generators: list[OwnGenerator] = []  # of a sampler or a stream that is told its epoch
+        self.generators: list[Any] = self._torch_generators()
+        self._first_checksums = [0] * len(self.generators)
+        self._add_own_generators()
         self.batch_size: int = getattr(self._batch_sampler, "batch_size", None) or self._first_batch_size()
 
     def _remove_sharding_of_accelerate(self) -> None:
@@ -97,7 +106,7 @@ class BatchSource:
             if type(sampler) is torch.utils.data.RandomSampler:  # it gets another generator only on several processes
                 sampler.generator = self.loader.generator
 
-    def _find_generators(self) -> list[torch.Generator]:
+    def _torch_generators(self) -> list[torch.Generator]:
         generators = [torch.default_generator]
         for owner in (self.loader, self._batch_sampler, self._sampler):
             generator = getattr(owner, "generator", None)
@@ -105,6 +114,24 @@ class BatchSource:
             if isinstance(generator, torch.Generator) and generator not in generators and not is_seeded_by_epoch:
                 generators.append(generator)
         return generators
+
+    def _add_own_generators(self) -> None:
+        """Without those of the script's sampler or stream, a node that joins late could not read the job's order."""
+        owners = [self.dataset] if self.is_stream else [self._batch_sampler, self._sampler]
+        if all(type(owner).__module__.startswith(("torch.", "builtins")) for owner in owners):
+            return
+        from geartrain.core.task.own_generators import find_generators  # most loaders have PyTorch's samplers
+
+        found = find_generators(owners, without=[*self.generators, *([] if self.is_stream else [self.dataset])])
+        if any(hasattr(owner, "set_epoch") for owner in owners):
+            self._epoch_generators = found
+        else:
+            self.generators += found
+            self._first_checksums += [each.checksum() for each in found]
+
+    def needs_in_common(self, generator: OwnGenerator) -> bool:
+        """Return whether the order depends on `generator`, although it is no part of a `SampleOrder`."""
+        return any(each.generator is generator.generator for each in self._epoch_generators)
 
     def _first_batch_size(self) -> int:
         with self._using(self.seeded_order(0), seed=0):
@@ -147,8 +174,13 @@ class BatchSource:
         return [generator.get_state() for generator in self.generators]
 
     def seeded_order(self, seed: int) -> SampleOrder:
-        """Return an order that depends only on `seed`."""
-        return [torch.Generator().manual_seed(seed + index).get_state() for index in range(len(self.generators))]
+        """Return an order that depends only on `seed`, and on how the script has seeded a sampler's or a stream's."""
+        previous = self.current_order()
+        for index, generator in enumerate(self.generators):
+            generator.manual_seed(seed + index + self._first_checksums[index])
+        order = self.current_order()
+        self._set_order(previous)
+        return order
 
     def _set_order(self, order: SampleOrder) -> None:
         for generator, state in zip(self.generators, order, strict=True):
@@ -178,7 +210,8 @@ class BatchSource:
             if hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
         batches = self._read_batches(starts_workers=is_first or not self.loader.persistent_workers)
-        state = list(order or self.current_order())
+        state = self.current_order()
+        state[: len(order or ())] = order or ()  # that of an older checkpoint has only PyTorch's generators
         seeds = itertools.count(order_checksum(state))
 
         def read_step() -> list[Sequence[Any]]:
@@ -244,7 +277,15 @@ class BatchSource:
                 persistent_workers=self.loader.num_workers > 0,
                 generator=torch.Generator().manual_seed(seed),
             )
+            if self._worker_salt is not None:
+                self._index_loader.worker_init_fn = partial(
+                    _start_salted_worker, self.loader.worker_init_fn, self.loader.collate_fn, self._worker_salt ^ seed
+                )
         return iter(self._index_loader)
+
+    def salt_workers(self, salt: int) -> None:
+        """Let the processes that start from now on draw other noise than those of a node with another `salt`."""
+        self._worker_salt = salt
 
     def renew_workers(self) -> None:
         """Call for each epoch. As in the plain loader, only persistent workers keep their copy of the dataset."""
@@ -283,6 +324,17 @@ class _Requests:
 
     def __iter__(self) -> Iterator[Sequence[Any]]:
         return self.batches
+
+
+def _start_salted_worker(start: Callable[[int], None] | None, collate_fn: Any, salt: int, worker: int) -> None:
+    """Many a `worker_init_fn` seeds by the worker's number, which every node has."""
+    from geartrain.core.task.own_generators import find_generators
+
+    if start is not None:
+        start(worker)
+    reseed(salt, worker)
+    for generator in find_generators([getattr(torch.utils.data.get_worker_info(), "dataset", None), collate_fn]):
+        generator.branch(salt + worker)
 
 
 def order_checksum(order: SampleOrder) -> int:

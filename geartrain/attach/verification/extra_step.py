@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.progress import Progress
+from geartrain.core.task.own_generators import script_generators
 from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
 
 
@@ -27,7 +28,8 @@ class ExtraStep(VoidIteration):
         self._loss_scale = 1.0
         self._num_items: float | None = None
         self.outcome = StepOutcome(summary=None)
-        self._watch = WatchedStep(progress.model, self._dispatcher.parameters, conditions, seed=seed)
+        own = script_generators(progress.model)
+        self._watch = WatchedStep(progress.model, self._dispatcher.parameters, conditions, seed=seed, generators=own)
         super().__init__(progress, self._end)
 
     def on_loss(self, loss: Tensor) -> None:

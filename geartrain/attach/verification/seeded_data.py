@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from geartrain.attach.data.batch_source import BatchSource
+from geartrain.core.task.own_generators import find_generators, fork_generators, seed_generators
 from geartrain.core.task.rng import fork_rng, seed_rng
+from geartrain.core.task.verification.constant_draws import constant_draws
 from geartrain.core.task.verification.noise import ConstantNoise
 
 Batches = Sequence[Sequence[Any]]
@@ -20,7 +22,7 @@ Batches = Sequence[Sequence[Any]]
 
 
 def load_seeded(source: BatchSource, batches: Batches, seed: int) -> list[Any]:
-    """Return the collated batches. Whatever they draw from the global generators depends only on `seed`."""
+    """Return the collated batches. Whatever they draw depends only on `seed`."""
     if source.is_stream:
         return collate(source, batches, seed, has_constant_noise=False)
     return _load(source, batches, source.loader.collate_fn, seed)
@@ -34,8 +36,12 @@ def load_samples(source: BatchSource, batches: Batches, seed: int) -> Batches:
 def collate(source: BatchSource, samples: Batches, seed: int, *, has_constant_noise: bool) -> list[Any]:
     """Collate copies of the samples, since many collators change theirs."""
     batches = []
+    own = find_generators([source.loader.collate_fn])
     for batch in copy.deepcopy(samples):
-        with fork_rng(seed), ConstantNoise() if has_constant_noise else nullcontext():
+        with fork_rng(seed), fork_generators(own, seed), ExitStack() as stack:
+            if has_constant_noise:
+                stack.enter_context(constant_draws(own))
+                stack.enter_context(ConstantNoise())
             batches.append(source.loader.collate_fn(list(batch)))
     return batches
 
@@ -49,17 +55,18 @@ def _load(source: BatchSource, batches: Batches, collate_fn: Callable[[Any], Any
         batch_sampler=[list(batch) for batch in batches],
         collate_fn=collate_fn,
         num_workers=int(has_worker),
-        worker_init_fn=partial(_start_worker, loader.worker_init_fn, seed),
+        worker_init_fn=partial(_start_worker, loader.worker_init_fn, collate_fn, seed),
         timeout=loader.timeout,
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator().manual_seed(seed),
     )
-    with fork_rng(seed):
+    with fork_rng(seed), fork_generators(find_generators([source.dataset, collate_fn]), seed):
         return list(own_loader)
 
 
-def _start_worker(worker_init_fn: Callable[[int], None] | None, seed: int, worker: int) -> None:
+def _start_worker(worker_init_fn: Callable[[int], None] | None, collate_fn: Any, seed: int, worker: int) -> None:
     """The process that loads may be a worker on one node, and the script's own on another."""
     if worker_init_fn is not None:
         worker_init_fn(worker)
     seed_rng(seed)
+    seed_generators(find_generators([getattr(get_worker_info(), "dataset", None), collate_fn]), seed)

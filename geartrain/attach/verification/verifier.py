@@ -32,6 +32,7 @@ from geartrain.common.sharing import FAILS_ON_PARTS, AuditReport, Division, Shar
 from geartrain.common.torch_compat.autograd_graph import loss_denominator, scalar_nodes
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.splits import shard_range
+from geartrain.core.task.own_generators import script_generators
 from geartrain.core.task.verification.audit import batch_fault, has_main_weights, plan_audit
 from geartrain.core.task.verification.fields import replace_fields
 from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
@@ -221,6 +222,7 @@ class Verifier(LoopObserver):
                 self._dispatcher.parameters,
                 Conditions.PORTABLE,
                 seed=audit.plan["seed"],
+                generators=script_generators(self._progress.model),
                 is_extra=False,
                 is_paused=lambda: self._dispatcher.is_syncing,
             )

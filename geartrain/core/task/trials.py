@@ -18,6 +18,7 @@ from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.definition import Task, data_sources
 from geartrain.core.task.loss import weighting_parts, zero_loss_for_empty_batch
 from geartrain.core.task.loss_group import loss_group
+from geartrain.core.task.own_generators import find_generators
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
 from geartrain.core.task.verification.split import Trial
@@ -37,12 +38,17 @@ class _CollatedRow:
 
 
 class TaskTrials:
-    """Runs extra passes of `task` on `model`, which keeps its state and is left without gradients."""
+    """Runs extra passes of `task` on `model`, which keeps its state and is left without gradients.
+
+    Attributes:
+        generators: The task's own.
+    """
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._task = task
         self._model = model
         self._source = data_sources(task).get("train_data")
+        self.generators = find_generators([model, task])
 
     def steps(self, size: int, seed: int = 0) -> Iterator[list[Sequence[Any]]]:
         """Yield steps of one micro-batch of `size`. Read them inside `run`, since loading may draw random numbers."""
@@ -94,7 +100,7 @@ class TaskTrials:
         scale = _FLOAT16_SCALE if self._task.autocast is torch.float16 else 1.0
         self._model.zero_grad()
         with _LOCK, torch.enable_grad(), loss_group(None), weighting_parts(None):
-            step = WatchedStep(self._model, parameters, conditions, seed=seed)
+            step = WatchedStep(self._model, parameters, conditions, seed=seed, generators=self.generators)
             try:
                 loss = self._task.compute_loss(self._model, load().to(parameters[0].device))
                 scaled = loss.mean * scale

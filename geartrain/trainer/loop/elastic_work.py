@@ -16,6 +16,7 @@ from geartrain.common.errors import ConfigurationError, PreemptedError, RunError
 from geartrain.common.job_record import JobRecord, JobSpec, SharePiece
 from geartrain.common.options import Option
 from geartrain.common.recipe import Recipe
+from geartrain.common.seeding import derive_seed
 from geartrain.common.sharing import AuditReport, Division, Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, LoopSetup, NodeCapacity, Work
@@ -206,6 +207,8 @@ class ElasticWorkSource(WorkSource):
             self._node.set_finding(self._finding)
         if self._audit is not None and self._setup.spec.is_audited and self._ctx.rank == 0 and not self._node.is_main:
             self._audit.note_initial_gradient(self._splitter.max_size)
+        if self._audit is not None and (self._ctx.rank > 0 or not self._node.is_main):
+            self._audit.branch_generators(derive_seed(self._ctx.node_seed, self._ctx.rank, "own generators"))
         self._node.begin(self._state, replace(self._setup, step=first_step))
 
     def has_work(self) -> bool:

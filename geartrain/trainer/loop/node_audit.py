@@ -23,6 +23,7 @@ from geartrain.core.elastic import ElasticNode
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task, data_sources
+from geartrain.core.task.own_generators import find_generators, fork_generators
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.sharing import declared_sharing, failed_test, tested_batch_size
 from geartrain.core.task.splitting import min_microbatch_size
@@ -61,6 +62,14 @@ class TaskAudit:
         self._split_test = SplitTest()
         self._size = 1  # of the main node's last pass
         self._max_size = math.inf
+
+    def branch_generators(self, salt: int) -> None:
+        """Give the task's own generators other numbers than on other workers, unless they order the data."""
+        source = data_sources(self._task).get("train_data")
+        orders_data = source is not None and (source.is_stream or hasattr(source.dataset, "set_epoch"))
+        in_common = [each.generator for each in find_generators([source] if orders_data else [])]
+        for generator in find_generators([self._worker.model, self._task], without=in_common):
+            generator.branch(salt)
 
     def note_initial_gradient(self, limit: int) -> None:
         """Call before the node gets the job's weights. Their gradient may have shrunk to rounding errors."""
@@ -155,7 +164,7 @@ class TaskAudit:
             source.set_epoch(int(step // record.spec.steps_per_epoch), self._seed)
 
     def _load(self, size: int, step: int) -> Batch:
-        with untimed(), fork_rng(step):
+        with untimed(), fork_rng(step), fork_generators(self._trials.generators, step):
             [samples] = next(self._trials.steps(size, step))
             return self._trials.collate(samples)
 

@@ -1,5 +1,6 @@
 """A node helps with a task only with work that has been verified. Every node is a process on a real server."""
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -120,3 +121,16 @@ def test_a_loss_that_couples_its_samples_later_is_no_longer_divided(tmp_path):
     assert main.logged[5].num_nodes == 2
     assert "unshareable" in [event["kind"] for event in main.events]
     assert [len(indices) for step, indices in main.passes if step == 40] == [BATCH]
+
+
+GENERATOR = np.random.default_rng(0)
+
+
+def noisy_loss(model, indices):
+    noise = torch.tensor(GENERATOR.normal(size=(len(indices), 1)), dtype=torch.float32)
+    return (model(indices) - noise).square().mean()
+
+
+def test_a_task_with_its_own_generator_gets_help(tmp_path):
+    _, other = run_job(tmp_path, [Node(0.002), Node(0.002, joins_at=2)], noisy_loss, steps=STEPS)
+    assert trained_samples(other) > BATCH

@@ -20,7 +20,9 @@ import torch
 from torch import nn
 
 from geartrain.common.sharing import StepSummary
+from geartrain.core.task.own_generators import OwnGenerator, fork_generators
 from geartrain.core.task.rng import fork_rng
+from geartrain.core.task.verification.constant_draws import constant_draws
 from geartrain.core.task.verification.model_state import WrittenState
 from geartrain.core.task.verification.noise import ConstantNoise, NoiseMode, PortableNoise
 from geartrain.core.task.verification.recorder import StepRecorder
@@ -66,6 +68,7 @@ class WatchedStep:
     Args:
         parameters: The trained ones.
         seed: For the global generators of PyTorch, NumPy and Python, which get their states back.
+        generators: The script's own, which are treated alike.
         is_extra: Whether the step is not part of the training, so that what it writes into `model` is undone.
         is_paused: See `NoiseMode`.
 
@@ -80,6 +83,7 @@ class WatchedStep:
         conditions: Conditions,
         *,
         seed: int,
+        generators: Sequence[OwnGenerator] = (),
         is_extra: bool = True,
         is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -92,7 +96,11 @@ class WatchedStep:
             self.recorder = StepRecorder(parameters)
             stack.callback(self.recorder.close)
             stack.enter_context(fork_rng(seed))
+            # A `NoiseMode` replaces what PyTorch's generators give, in a way that any device can repeat.
+            generators = [each for each in generators if not isinstance(each.generator, torch.Generator)]
+            stack.enter_context(fork_generators(generators, seed))
             if conditions is Conditions.CONSTANT:
+                stack.enter_context(constant_draws(generators))
                 stack.enter_context(_without_autocast())
                 self._freeze_batch_norms(model, stack)
             if conditions is not Conditions.PLAIN:

@@ -161,7 +161,7 @@ class SplitTest:
         reason = (
             f"the same batch gave two gradients that differ by {_percent(error)}, so a step depends on earlier steps, "
             "or on a random generator that cannot be repeated.\n"
-            "  if it reads a counter, use the job's step; draw noise from PyTorch, or from the global generators"
+            "  if it reads a counter, use the job's step; create generators before the loop, or seed them"
         )
         return Sharing(division=Division.NOTHING, reason=reason)
 

@@ -1,0 +1,107 @@
+"""Makes the generators of NumPy and Python repeat one number, as `ConstantNoise` does for PyTorch's.
+
+Many algorithms and scripts draw until they get another number. So the constants run out, and real ones follow. A step
+that needs so many fails the split test.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import Any
+
+import numpy as np
+
+from geartrain.core.task.own_generators import OwnGenerator, bit_generator_of
+
+_MAX_CONSTANTS = 1_000_000
+_DOUBLE = 0.37
+_WORD = 0x50000002  # NumPy rejects a word whose low bits exceed a bound, or whose product with it has none
+_PYTHON_STATE = (3, (0xF9495568,) * 624 + (0,), None)  # it gives 0.37 until it has used up these words
+
+_CAPSULE_NAME = b"BitGenerator"
+_NextUint64 = ctypes.CFUNCTYPE(ctypes.c_uint64, ctypes.c_void_p)
+_NextUint32 = ctypes.CFUNCTYPE(ctypes.c_uint32, ctypes.c_void_p)
+_NextDouble = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_void_p)
+
+
+class _ConstantBits(ctypes.Structure):
+    """NumPy's `bitgen_t`, its interface for other sources of bits."""
+
+    _fields_ = (
+        ("state", ctypes.c_void_p),
+        ("next_uint64", _NextUint64),
+        ("next_uint32", _NextUint32),
+        ("next_double", _NextDouble),
+        ("next_raw", _NextUint64),
+    )
+
+    def __init__(self) -> None:
+        self._real = random.Random(0)
+        self._remaining = 0
+        uint64 = _NextUint64(self._source(_WORD << 32 | _WORD, lambda: self._real.getrandbits(64)))
+        uint32 = _NextUint32(self._source(_WORD, lambda: self._real.getrandbits(32)))
+        super().__init__(None, uint64, uint32, _NextDouble(self._source(_DOUBLE, self._real.random)), uint64)
+        signature = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
+        self.capsule = signature(("PyCapsule_New", ctypes.pythonapi))(ctypes.addressof(self), _CAPSULE_NAME, None)
+
+    def restart(self) -> None:
+        self._real.seed(0)
+        self._remaining = _MAX_CONSTANTS
+
+    def _source(self, constant: float, draw: Callable[[], float]) -> Callable[[Any], float]:
+        def next_value(state: Any) -> float:
+            self._remaining -= 1
+            return constant if self._remaining >= 0 else draw()
+
+        return next_value
+
+
+_constant_bits = cache(_ConstantBits)  # never freed, since another thread may be drawing from it
+
+
+class _StandIn(np.random.MT19937):
+    """Gives constants in place of `original`, whose state a script may still read. `seed` accepts no other base."""
+
+    def __init__(self, original: Any) -> None:
+        super().__init__(0)
+        self._original = original
+
+    @property
+    def capsule(self) -> Any:
+        return _constant_bits().capsule
+
+    @property  # type: ignore[explicit-override]
+    def state(self) -> Any:
+        return self._original.state
+
+    @state.setter
+    def state(self, state: Any) -> None:
+        self._original.state = state
+
+
+@contextmanager
+def constant_draws(own: Sequence[OwnGenerator]) -> Iterator[None]:
+    """Apply that to the global generators and to `own`. The caller restores their states.
+
+    Example:
+        >>> with constant_draws([]):
+        ...     np.random.random(2)
+        array([0.37, 0.37])
+    """
+    _constant_bits().restart()
+    random.setstate(_PYTHON_STATE)
+    with ExitStack() as stack:
+        generator: Any
+        for generator in (np.random.random.__self__, *(each.generator for each in own)):  # type: ignore[attr-defined]
+            if isinstance(generator, random.Random):
+                generator.setstate(_PYTHON_STATE)
+            elif isinstance(generator, np.random.Generator | np.random.RandomState):
+                base = np.random.Generator if isinstance(generator, np.random.Generator) else np.random.RandomState
+                original = bit_generator_of(generator)
+                stack.callback(base.__init__, generator, original)
+                base.__init__(generator, _StandIn(original))
+        yield
