@@ -21,6 +21,7 @@ class BackwardListener(Protocol):
     """What `BackwardHooks` reports. `last` says whether the pass is the last of its step."""
 
     shield: Shield
+    is_solo: bool
 
     def begin_backward(self) -> None: ...
 
@@ -128,6 +129,10 @@ class BackwardHooks:
     def _on_gradient(self, parameter: Any) -> None:
         if self._is_ignoring:
             return
+        running = self._pass
+        if self._listener.is_solo and running is not None and current_graph_task_id() in running.graph_tasks:
+            running.missing_gradients.discard(id(parameter))
+            return
         shield = self._listener.shield
         if not shield.is_down:
             with shield:
@@ -154,7 +159,7 @@ class BackwardHooks:
         self._listener.begin_backward()
         self.num_passes += 1
         self.is_last = self._last_backward()
-        self._pass = _Pass({id(parameter) for parameter in self._parameters})
+        self._pass = _Pass(set(map(id, self._parameters)))
         return self._pass
 
     def _begin_graph_task(self, running: _Pass, task: int) -> None:

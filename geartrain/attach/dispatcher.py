@@ -107,6 +107,7 @@ class HookDispatcher:
         stopwatch: Has the time of a timed iteration, without that in the strategy.
         look_ahead: Follows the loop if the strategy looks ahead.
         shield: Decides what an error in a hook means for the loop.
+        is_solo: Whether it only follows the phases, without the strategy and the observers; see `ElasticNode.is_solo`.
     """
 
     step_hooks: StepHooks
@@ -125,6 +126,7 @@ class HookDispatcher:
         self.optimizers = separate_optimizers(loop.optimizer)
         self.thread = threading.current_thread()
         self.shield = Shield()
+        self.is_solo = False
 
         self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
         self.backward = BackwardHooks(self, self.guard, self.parameters, loop.num_microbatches, last_backward)
@@ -175,6 +177,12 @@ class HookDispatcher:
         """Report to `observer` from now on."""
         self._observers.append(observer)
         ATTACHED_LOOPS.observe_calls()
+
+    def set_solo(self, is_solo: bool) -> None:
+        """Call between two steps."""
+        self.is_solo = is_solo
+        if is_solo:
+            self.step_hooks.release_buffers()
 
     def _follow_look_ahead(self) -> None:
         self._remove_look_ahead()
@@ -246,10 +254,10 @@ class HookDispatcher:
     def on_loss(self, loss: Tensor) -> None:
         if self.shield.is_down:
             self.shield.on_loss(loss)
-            return
-        with self.shield:
-            for observer in self._observers:
-                observer.on_loss(loss)
+        elif not self.is_solo:
+            with self.shield:
+                for observer in self._observers:
+                    observer.on_loss(loss)
 
     def begin_backward(self) -> None:
         self.guard.before_backward()
@@ -257,12 +265,14 @@ class HookDispatcher:
         if not self.is_updating:
             self.phase = Phase.BACKWARD
         self._has_trained = True
+        if self.is_solo:
+            return
         self.scaling.follow_scale(self.step_hooks, self.loaded_weights)
         for observer in self._observers:
             observer.before_gradients()
 
     def on_gradient(self, parameter: nn.Parameter, *, last: bool) -> None:
-        if not self.scaling.unscales_gradients:
+        if not (self.is_solo or self.scaling.unscales_gradients):
             self.step_hooks.on_grad_ready(parameter, last=last)
 
     def end_backward(self, *, last: bool) -> None:
@@ -289,6 +299,14 @@ class HookDispatcher:
             self.guard.on_extra_sync(is_announced=self.backward.is_last)
         self.backward.restart_count()
         self._num_step_syncs += 1
+        if self.is_solo:
+            self.stopwatch.stop()
+        else:
+            self._exchange_gradients()
+        self.phase = Phase.UPDATING if self.is_updating else Phase.SYNCED
+        self.shield.check()
+
+    def _exchange_gradients(self) -> None:
         self.scaling.follow_scale(self.step_hooks, self.loaded_weights)  # backward may have reached no parameter
         if self.look_ahead is not None:
             self.look_ahead.before_sync(is_last=self.num_steps + 1 == self._final_step)
@@ -306,7 +324,6 @@ class HookDispatcher:
             self.scaling.set_overflow(self.look_ahead.skips_update)
             self.look_ahead.after_sync(self.scaling.loop_scale())
         self.guard.after_sync()
-        self.shield.check()
 
     def _recompute_gradients(self) -> None:
         """Recompute this step's gradients by rerunning the closure passed to `optimizer.step()`."""
@@ -324,7 +341,7 @@ class HookDispatcher:
 
     def clipping(self, call: ClipCall) -> AbstractContextManager[None]:
         """Return the context in which the loop clips gradients."""
-        if self.shield.is_down:
+        if self.shield.is_down or self.is_solo:
             return nullcontext()
         if call.limit < math.inf:  # otherwise it only measures the norm
             for observer in self._observers:
@@ -370,23 +387,32 @@ class HookDispatcher:
 
     def begin_update(self, optimizer: Optimizer, *, has_closure: bool) -> None:
         self.guard.check_batch()
-        self.guard.check_trained_parameters(optimizer)
+        if not self.is_solo:
+            self.guard.check_trained_parameters(optimizer)
         if not has_closure:  # with one, backward runs inside step()
             self._sync_pending_gradients()
-        self.guard.check_no_manual_sync()
         self.scaling.skip_update_after_overflow(optimizer)
+        if not self.is_solo:
+            self._announce_update(optimizer, has_closure=has_closure)
+        self.phase = Phase.UPDATING
+
+    def _announce_update(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        self.guard.check_no_manual_sync()
         if (self._has_trained or has_closure) and not self._stepped_optimizers:
             self.loaded_weights.notify_strategy()
             self.step_hooks.before_step()
         for observer in self._observers:
             observer.before_update(optimizer)
-        self.phase = Phase.UPDATING
 
     def prepare_update(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        if self.is_solo:
+            return closure
         self.guard.before_optimizer_step(has_closure=closure is not None)
         return closure if self.look_ahead is None else self.look_ahead.before_optimizer_step(optimizer, closure)
 
     def check_update(self, optimizer: Optimizer) -> None:
+        if self.is_solo:
+            return
         has_mean_in_flight = self.look_ahead is not None and self.look_ahead.hooks.in_flight is not None
         is_exchanging = has_mean_in_flight and self._ctx.node_role.is_elastic
         self.guard.after_optimizer_step(optimizer, has_trained=self._has_trained, is_exchanging=is_exchanging)
@@ -394,7 +420,7 @@ class HookDispatcher:
     def end_update(self, optimizer: Optimizer) -> None:
         if self.look_ahead is not None:
             self.look_ahead.after_optimizer_step(optimizer)
-        for observer in self._observers:
+        for observer in () if self.is_solo else self._observers:
             observer.after_update(optimizer)
         self._num_updates += 1
         self.has_stepped = self._has_trained
@@ -421,13 +447,13 @@ class HookDispatcher:
         self._stepped_optimizers.clear()
         self._num_step_syncs = 0
         self.scaling.set_overflow(False)
-        if self._has_trained:
+        if self._has_trained and not self.is_solo:
             if self.look_ahead is not None:
                 self.look_ahead.end_step(is_auto=isinstance(self.step_hooks, ChoosesStrategy))
             with self.stopwatch.paused():
                 self.step_hooks.after_step()
             self.loaded_weights.after_step()
-            self.num_steps += 1
+        self.num_steps += self._has_trained
         self.scaling.forget_assumed_scaler()
         self._mark_next_step()
         if self.step_hooks.pace is not None:
@@ -443,6 +469,9 @@ class HookDispatcher:
             self._ctx.mark_step(self._marked_step, phase, **values)
 
     def _mark_next_step(self) -> None:
+        if self.is_solo:  # no script of a pool records its steps
+            self._marked_step += 1
+            return
         self._mark_step("end", **checked_metrics(self.step_hooks.step_metrics()))
         self._marked_step += 1
         self._mark_step("begin")
@@ -465,8 +494,8 @@ class HookDispatcher:
         self.guard.begin_iteration()
         self._is_in_body = True
         self.has_stepped = False
-        self.stopwatch = self._ctx.stopwatch(self.parameters[0].device)
         if is_timed:
+            self.stopwatch = self._ctx.stopwatch(self.parameters[0].device)
             self.stopwatch.start()
 
     def restart_timer(self) -> None:
@@ -495,12 +524,12 @@ class HookDispatcher:
         """End an iteration of an elastic job in which the loop has taken no optimizer step, as after `continue`."""
         has_gradients = self.has_synced or self.has_unsynced_gradients
         if self.has_synced:
-            self.guard.reject_accumulation()
+            self.guard.reject_accumulation(self.shield.refuse_after_exchange)
         elif self.has_unsynced_gradients:  # the loop keeps these for its next step
             if self.look_ahead is not None:
                 self.look_ahead.hooks.expect_pause()
             self._sync_gradients()
-        if has_gradients and self.step_hooks.has_one_model:
+        if self.is_solo or (has_gradients and self.step_hooks.has_one_model):
             if self.look_ahead is not None:
                 self.look_ahead.end_step_without_update()
             self._mark_next_step()

@@ -15,6 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare
 from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
@@ -27,7 +28,7 @@ from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.attach.verification.verifier import Verifier
 from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
-from geartrain.core.elastic import Assignment, Work
+from geartrain.core.elastic import Assignment
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
 from geartrain.elastic.record_shares import may_divide_microbatches, min_divided_share, would_gain_without_counting
 
@@ -47,8 +48,6 @@ class ElasticSteps:
         total_local_samples, verifier: See `StepProvider`.
     """
 
-    is_timed = True
-
     def __init__(self, progress: Progress, strategy: Strategy, close_job: Callable[[], None]) -> None:
         self._progress = progress
         self._dispatcher = progress.dispatcher
@@ -60,13 +59,16 @@ class ElasticSteps:
             raise unsupported_strategy_error(strategy)
         self._recipe = LoopRecipe(progress, strategy)
         self._main_script = MainScript(self._node, progress)
-        self._loop = ScriptLoop(self._node, progress, on_void_step=self._void_step)
+        hooks = self._dispatcher.step_hooks
+        is_plain_alone = isinstance(hooks, ChoosesStrategy) or (strategy.effect == "exact" and not hooks.owns_step)
+        self._loop = ScriptLoop(self._node, progress, self._void_step, is_plain_alone=is_plain_alone)
         self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
         self.metrics = self._loop.metrics
         self.total_local_samples = 0
         self.verifier: Verifier | None = None
         self._saved_node_state: dict[str, Any] = {}
         self._whole_step = progress.whole_batch()  # the open step as one share, divided as the members' shares are
+        self._last_share = self._whole_step
         self._has_begun = False
         self._has_joined = False
         self._has_reported_shortfall = False
@@ -137,7 +139,18 @@ class ElasticSteps:
         progress.move_to(self._node.step)
         if assignment is None:
             return None
+        if not self._node.is_step_timed:  # nothing has changed
+            return self._last_share
+        self._dispatcher.set_solo(self._node.is_solo)
+        self._last_share = self._share_of_new_step(assignment)
+        return self._last_share
 
+    @property
+    def is_timed(self) -> bool:
+        return self._node.is_step_timed
+
+    def _share_of_new_step(self, assignment: Assignment) -> BatchShare:
+        progress = self._progress
         assert self._node.record is not None, "this node is a member"
         members = self._node.record.members
         if not self._has_joined and not self._node.is_main:
@@ -221,7 +234,7 @@ class ElasticSteps:
         self._has_reported_shortfall = capacity < batch
 
     def planned_share(self, step: OpenStep, steps_ahead: int) -> BatchShare:
-        if steps_ahead == 0 or self._node.record is None:
+        if steps_ahead == 0 or self._node.record is None or self._node.is_solo:
             return step.share
         number = step.number + steps_ahead
         record = self._node.record.at_step(number)
@@ -229,13 +242,13 @@ class ElasticSteps:
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         self._loop.count_work(work, replaced)
-        if self._node.is_main:
+        if self._node.is_main and not self._node.is_solo:
             self._loop.owed.remember(PastShare(number=self._node.step, share=self._whole_step, batches=work.batches))
 
     def count_loss(self, loss: Tensor) -> None:
         if self._has_begun:
             weight = self._dispatcher.assigned_weight
-            self._node.count(Work(loss=loss.detach().clone(), loss_count=1.0 if weight is None else weight))
+            self.metrics.add_loss(loss, 1.0 if weight is None else weight)
 
     def weight_of_items(self, count: float) -> float:
         return count / (self._progress.plan.batch or 1)  # the exchange divides by the sum of the weights

@@ -56,14 +56,20 @@ class Fallback(Shield):
         self._frozen = {name: each for name, each in self._model.named_parameters() if not each.requires_grad}
         self._fate: _Fate | None = None  # from the error until `settle`
         self._updated_step: OpenStep | None = None
+        self._refusal: Exception | None = None
 
     def check(self) -> None:
         node = self._driver.ctx.elastic
         if node is not None and node.failure is not None:
             raise RunError("{}", node.failure)
+        if self._refusal is not None and self._dispatcher.has_synced:
+            raise self._refusal
         for name, parameter in self._frozen.items():
             if parameter.requires_grad:
                 raise RunError("{} was unfrozen during the training.\n  train each phase in a run of its own", name)
+
+    def refuse_after_exchange(self, error: Exception) -> None:
+        self._refusal = error  # a void step would lose the gradients that the loop has kept
 
     # --- the error ---
 

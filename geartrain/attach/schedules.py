@@ -15,6 +15,8 @@ from geartrain.core.optim.group_options import load_optimizer_options, optimizer
 Schedules = dict[str, list[Any]]
 """The state of each scheduler under "schedulers", and the `optimizer_options` of each optimizer under "optimizers"."""
 
+_IMMUTABLE = {int, float, bool, str, type(None)}
+
 
 class LoopSchedules:
     """The attached schedulers, and the optimizers' options that they or the script change.
@@ -53,9 +55,9 @@ class LoopSchedules:
 
     def copy(self) -> Schedules:
         """Return a copy that later steps do not change."""
-        states = [scheduler.state_dict() for scheduler in self.schedulers]
+        states = [_copy_state(scheduler.state_dict()) for scheduler in self.schedulers]
         options = [optimizer_options(optimizer) for optimizer in self._optimizers]
-        return copy.deepcopy({"schedulers": states, "optimizers": options})
+        return {"schedulers": states, "optimizers": options}
 
     def load(self, schedules: Schedules) -> None:
         """Restore the result of `copy`."""
@@ -94,6 +96,15 @@ class LoopSchedules:
         """Restore them, and let the script's changes count again."""
         self.restore_held()
         self._held = None
+
+
+def _copy_state(value: Any) -> Any:
+    """Like `copy.deepcopy`, which is too slow to run in every step."""
+    if type(value) is dict:
+        return {key: item if type(item) in _IMMUTABLE else _copy_state(item) for key, item in value.items()}
+    if type(value) is list:
+        return [item if type(item) in _IMMUTABLE else _copy_state(item) for item in value]
+    return copy.deepcopy(value)
 
 
 def unwrap_scheduler(scheduler: Any) -> Any:

@@ -39,6 +39,10 @@ class Shield:
     def check(self) -> None:
         """Raise if the job cannot go on with other nodes. It is cheap."""
 
+    def refuse_after_exchange(self, error: Exception) -> None:
+        """Raise `error`, or end the sharing for it once the gradients of the running backward pass are final."""
+        raise error
+
     def on_loss(self, loss: Tensor) -> None:
         """Called before each backward pass while it is down."""
 

@@ -39,6 +39,7 @@ class RoundTimes:
         self.steps = deque[TimedStep](maxlen=WARM_STEPS)
         self._starts = deque[tuple[int, float]](maxlen=2)  # of the steps that have yet to be committed
         self._last_commit: float | None = None
+        self._last_index = 0
 
     def restart(self) -> None:
         """Forget all steps, because the members or the exchange have changed."""
@@ -47,6 +48,9 @@ class RoundTimes:
 
     def begin_step(self, index: int, now: float, *, looks_ahead: bool) -> None:
         """Call when the main node begins a step, also if it repeats it."""
+        if index > self._last_index + 1:  # a main node that is alone times only some of its steps
+            self._last_commit = None
+        self._last_index = index
         if self._starts and (self._starts[-1][0] == index or not looks_ahead):
             self._starts.clear()
         self._starts.append((index, now))

@@ -148,6 +148,9 @@ class SwitchingHooks(StepHooks):
     def on_loss_scale_changed(self, factor: float) -> None:
         self._hooks.on_loss_scale_changed(factor)
 
+    def release_buffers(self) -> None:
+        self._hooks.release_buffers()
+
     def wait_for_transfers(self) -> None:
         self._hooks.wait_for_transfers()
 

@@ -77,7 +77,7 @@ class Assignment:
     """A node's part of one step.
 
     Attributes:
-        step: The index of the step in the job, from 0.
+        step: The index of the step in the job, from 0. Steps that are not timed get the previous assignment again.
         start, stop: The node's range of the global batch. Both are 0 if the job has no global batch size.
         fraction: The node's part of the global batch, or without one, of the job's workers. It may be 0.
         is_whole: Whether that range consists of whole micro-batches, which no worker may divide.
@@ -149,6 +149,10 @@ class Loop(Protocol):
     @abstractmethod
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of the main node's `shared_state_dict`."""
+
+    def may_skip_rounds(self) -> bool:
+        """Return whether the next step could bypass the strategy, if this is the only worker; see `is_solo`."""
+        return False
 
     def complete_report(self, report: Report) -> Report:
         """Add what only the loop knows of the open round, such as an overflow. It is called for every attempt."""
@@ -225,6 +229,16 @@ class ElasticNode(ABC):
     @abstractmethod
     def final_step(self) -> int | None:
         """The number of the job's steps, once it has ended and this node has the final model, or needs none."""
+
+    @property
+    @abstractmethod
+    def is_solo(self) -> bool:
+        """Whether the open step, or else the last one, must bypass the strategy, because it has no other worker."""
+
+    @property
+    @abstractmethod
+    def is_step_timed(self) -> bool:
+        """Whether the open step needs `Work.seconds`."""
 
     @property
     @abstractmethod

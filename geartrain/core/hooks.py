@@ -267,6 +267,10 @@ class StepHooks(Stateful):
         """Exchange these gradient buckets from now on; see `TaskWorker.allow_unfreezing`."""
         return
 
+    def release_buffers(self) -> None:
+        """Free what a later step can allocate again, because a user's loop bypasses the hooks for now."""
+        return
+
     def apply_pending_updates(self) -> None:
         """Apply deferred updates so that the model can be read. Only a task may defer. Call on all workers."""
         return

@@ -8,6 +8,7 @@ Between two steps, `Node._synchronize` follows the main node's record until this
     end, quit   the job is over, or this node's loop is
 
 The rounds within a step are in `rounds.py`, and `session.py` makes each decision that of all workers of the node.
+A main node that is alone needs none of this in most steps; see `solo.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import logging
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -26,6 +27,7 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.job_record import JobRecord, JobSpec, StandbyReason
+from geartrain.common.progress import note_progress
 from geartrain.common.sharing import AuditReport, Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, ElasticNode, Loop, LoopSetup, Work
@@ -37,7 +39,8 @@ from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.protocol import RoundProtocol, random_id
 from geartrain.elastic.record_shares import may_divide_microbatches
 from geartrain.elastic.rounds import NodeRounds
-from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeOptions, Position, Session, StepPhase
+from geartrain.elastic.session import POLL_SECONDS, NodeDecision, NodeOptions, Session, StepPhase
+from geartrain.elastic.solo import SoloSteps
 from geartrain.elastic.state import Download, SharedTensors, Uploads
 from geartrain.elastic.workers import NodeWorkers
 from geartrain.network.channel import MAIN_PREFIX
@@ -97,16 +100,14 @@ class Node(ElasticNode):
         node_id = f"{self._launch_id}x{self._num_sessions}" if self._num_sessions else self._launch_id
         self._num_sessions += 1
         self._session = self._create_session(node_id)
+        self._position = self._session.position
         self._rounds = NodeRounds(self._session, self._background_workers)
+        self._solo = SoloSteps()
         self._shard = 0
         self._transfers: Uploads | Download | None = None  # once the loop has begun
         self._speed_report_step: int | None = None
         self._final_tensors: dict[str, Tensor] = {}
         self.has_stood_by = False
-
-    @property
-    def _position(self) -> Position:
-        return self._session.position
 
     @property
     def id(self) -> str:
@@ -133,13 +134,20 @@ class Node(ElasticNode):
         return self._position.final_step
 
     @property
+    def is_solo(self) -> bool:
+        return self._solo.is_active
+
+    @property
+    def is_step_timed(self) -> bool:
+        return self._solo.is_reported
+
+    @property
     def rounds_by_num_nodes(self) -> Counter[int]:
         return self._rounds.by_num_nodes
 
     def waiting_nodes(self) -> list[str]:
-        """Return the IDs of the nodes that ask to join. Only the first worker of the main node knows them."""
-        protocol = self._session.protocol
-        return [presence.node.id for presence in protocol.waiting_nodes()] if isinstance(protocol, Coordinator) else []
+        """See `Session.waiting_nodes`."""
+        return self._session.waiting_nodes()
 
     # --- before training ----------------------------------------------------------------------------------------------
 
@@ -215,6 +223,10 @@ class Node(ElasticNode):
             return position.assignment
         if self._has_all_steps():
             return None
+        if self._solo.begin_silent_step() and not position.is_out:
+            note_progress()
+            position.phase = StepPhase.IN_STEP
+            return position.assignment
         if self._rounds.is_delayed:  # its commit changes nothing before the step after this one
             position.record = self._own_record.at_step(position.step)
         elif not self._synchronize() or self._has_all_steps():
@@ -228,6 +240,7 @@ class Node(ElasticNode):
         if self.adapter is not None:
             self.adapter.follow(self._own_record, position.step)
         self._plan_speed_report()
+        self._solo.begin_step(self._own_record, is_allowed=self._loop.may_skip_rounds())
         return assignment
 
     def repeat_step(self) -> Assignment:
@@ -250,6 +263,11 @@ class Node(ElasticNode):
         if self.has_left:
             return
         request = self._session.leave_request
+        if self._solo.is_active:
+            self._solo.has_unreported_steps = True
+            if not (self._solo.is_reported or self._session.has_waiting_nodes or request.is_made):
+                return
+            self._commit_solo_steps()
         requests = self._workers.share([request.is_made, request.failure or request.postponed_failure])
         if any(is_leaving for is_leaving, _ in requests):
             self._rounds.complete_updates()
@@ -257,6 +275,10 @@ class Node(ElasticNode):
             self._session.leave_job(next((failure for _, failure in requests if failure is not None), None))
         if self.step == self._speed_report_step:
             self.all_gather(None)  # every round carries the speeds, and its commit divides the batch again
+
+    def _commit_solo_steps(self) -> None:
+        if self._solo.has_unreported_steps:
+            self._solo.note_commit(self._rounds.commit_solo_steps())
 
     @property
     def _own_record(self) -> JobRecord:
@@ -407,7 +429,7 @@ class Node(ElasticNode):
         return self._session.busy()
 
     def all_gather(self, value: Any) -> list[Any] | None:
-        return self._rounds.gather("gather", value)
+        return [value] if self.is_solo else self._rounds.gather("gather", value)
 
     def average(self, tensors: Mapping[str, Tensor], *, only_main: bool = False) -> dict[str, Tensor] | None:
         if not any(self._workers.share(bool(tensors))):
@@ -447,6 +469,8 @@ class Node(ElasticNode):
     def state_dict(self) -> dict[str, Any]:
         if self.record is None:
             return {} if self._transfers is None else dict(self._setup.saved)
+        if self._position.phase is StepPhase.BETWEEN_STEPS:
+            self._commit_solo_steps()
         return self.record.model_dump(include=_SAVED_FIELDS)
 
     def note_checkpoint(self, step: int) -> None:
@@ -465,6 +489,7 @@ class Node(ElasticNode):
     def finish(self, finish_strategy: Callable[[], None], *, averages_buffers: bool = True) -> None:
         position = self._position
         position.phase = StepPhase.BETWEEN_STEPS
+        self._commit_solo_steps()
         self._rounds.complete_open_round()
         position.phase = StepPhase.FINISHING
         has_finished_strategy = False
@@ -502,6 +527,8 @@ class Node(ElasticNode):
     def close(self, error: str | None = None) -> None:
         if self._session.is_closed:
             return
+        with suppress(RuntimeError):  # reading a loss fails if the device has
+            self._commit_solo_steps()
         self._session.say_goodbye(error)  # first, so that the others do not repeat the round with this node
         self._rounds.close()
         if self._transfers is not None:

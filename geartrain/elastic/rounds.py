@@ -369,6 +369,17 @@ class NodeRounds:
                 return result
         return None
 
+    def commit_solo_steps(self) -> JobRecord | None:
+        """Report the work of steps without rounds, and return the record of that commit; see `solo.py`."""
+        step = self._position.step
+        if self._open_round(f"update alone in step {step}") is None or not self._commit(self._report(), step, False):
+            return None
+        record = self._position.record
+        assert record is not None, "the round was committed"
+        self.work.clear()
+        self._loop.on_commit(record)
+        return record
+
     def gather(self, purpose: str, value: Any) -> list[Any] | None:
         """See `ElasticNode.all_gather`. The values travel with the reports."""
         if self.run(purpose, lambda members: True, value=value) is None:

@@ -161,6 +161,7 @@ class Session:
         shards, finding, tested_speed: See `Member`.
         protocol: Only the first worker has one, and on the main node only once its loop has begun.
         transport, monitor: They exist after `connect`.
+        has_waiting_nodes: Whether `waiting_nodes` has found any in its last call, which the monitor repeats.
     """
 
     transport: JobTransport
@@ -181,6 +182,7 @@ class Session:
         self.tested_speed: float | None = None
         self.protocol: RoundProtocol | None = None
         self.is_closed = False
+        self.has_waiting_nodes = False
         self._is_connected = False
         self._log: JobLog | None = None
         self._has_dismissed_others = False
@@ -222,6 +224,13 @@ class Session:
             self.protocol.is_healthy = is_healthy
             self.protocol.tick(activity)
             self._log.update()
+            self.waiting_nodes()
+
+    def waiting_nodes(self) -> list[str]:
+        """Return the IDs of the nodes that ask to join. Only the first worker of the main node knows them."""
+        waiting = self.protocol.waiting_nodes() if isinstance(self.protocol, Coordinator) else []
+        self.has_waiting_nodes = bool(waiting)
+        return [presence.node.id for presence in waiting]
 
     @property
     def coordinator(self) -> Coordinator:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data.sampler import RandomSampler, SequentialSampler, WeightedRandomSampler
 
 from geartrain.attach.data.position import reseed
 from geartrain.common.errors import StrategyError
@@ -103,7 +104,7 @@ class BatchSource:
         if isinstance(self._batch_sampler, accelerate.BatchSamplerShard):
             self._batch_sampler = self._batch_sampler.batch_sampler
             sampler = getattr(self._batch_sampler, "sampler", None)
-            if type(sampler) is torch.utils.data.RandomSampler:  # it gets another generator only on several processes
+            if type(sampler) is RandomSampler:  # it gets another generator only on several processes
                 sampler.generator = self.loader.generator
 
     def _torch_generators(self) -> list[torch.Generator]:
@@ -214,8 +215,11 @@ class BatchSource:
         state[: len(order or ())] = order or ()  # that of an older checkpoint has only PyTorch's generators
         seeds = itertools.count(order_checksum(state))
 
+        quiet_steps = self._steps_without_draws()
+        numbers = itertools.count()
+
         def read_step() -> list[Sequence[Any]]:
-            if order is None:
+            if order is None or next(numbers) in quiet_steps:
                 return list(itertools.islice(batches, self.batches_per_step))
             before = list(state)
             with self._using(state, next(seeds)):
@@ -234,6 +238,15 @@ class BatchSource:
         if order is None:
             state = self.current_order()
         yield StepSamples(batches=current, next_order=state)
+
+    def _steps_without_draws(self) -> range:
+        """PyTorch's usual samplers draw only at the ends of an epoch. Isolating the generators is slow."""
+        own = self._sampler
+        is_shuffled = type(own) is RandomSampler and not own.replacement and len(own) == len(own.data_source)
+        is_known = is_shuffled or type(own) in (SequentialSampler, WeightedRandomSampler)
+        if self.is_stream or type(self._batch_sampler) is not BatchSampler or not is_known:
+            return range(0)
+        return range(1, (self.num_batches or 0) // self.batches_per_step - 1)
 
     def first_steps(self) -> Iterator[list[Sequence[Any]]]:
         """Yield the global batches of steps without end, for a test. The job's own order does not depend on that."""
@@ -313,7 +326,9 @@ class BatchSource:
     def checksum(self, step: StepSamples) -> int:
         """Return a number that is equal on workers that have read the same step, whatever their hardware."""
         batch = step.batches[0]
-        ends = tree_map(_summary, [len(batch), batch[0], batch[-1]])
+        ends = [len(batch), batch[0], batch[-1]]
+        if type(batch[0]) is not int:
+            ends = tree_map(_summary, ends)
         return zlib.crc32(repr(ends).encode())
 
 

@@ -91,6 +91,10 @@ class BatchShare:
         """Return whether no worker divides any of a step's `batches`."""
         return self.is_whole or sum(len(batch) for batch in batches) < self.min_divided_step
 
+    def is_all_of(self, batch: Sequence[Any]) -> bool:
+        """Return whether this worker takes `batch` as it is."""
+        return self.stop - self.start == self.batch and self.num_workers == 1 and len(batch) >= self.min_samples
+
     def scaled_to(self, size: int) -> range:
         """Return the same fraction of `range(size)`. The results of adjacent shares are adjacent."""
         return range(self.start * size // self.batch, self.stop * size // self.batch)
@@ -113,7 +117,7 @@ class BatchShare:
             own = [samples[(self.worker * size + offset) % len(samples)] for offset in range(size)]
             weight = sample_weight * len(samples) / self.num_workers
         else:
-            own = [samples[index] for index in indices]
+            own = list(samples[indices.start : indices.stop])
             weight = sample_weight * len(own)
         if not own:
             own = [filler] * (2 if self.keeps_pairs else 1)
@@ -191,4 +195,6 @@ def split_step(
     batches: Sequence[Sequence[Any]], share: BatchShare, divide: SplitBatches = split_each_batch
 ) -> list[Microbatch]:
     """Return a worker's micro-batches of a step: whole batches if its share says so, or else those of `divide`."""
+    if len(batches) == 1 and share.is_all_of(batches[0]) and divide is split_each_batch:  # the commonest case, quickly
+        return [Microbatch(samples=list(batches[0]), weight=1.0, num_counted=len(batches[0]))]
     return split_between_batches(batches, share) if share.keeps_whole(batches) else divide(batches, share)

@@ -57,6 +57,11 @@ class OwedShares(LoopObserver):
         """Whether some lost shares have yet to be computed."""
         return bool(self._owed)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all lost shares have been committed."""
+        return not (self._owed or self._computed or self._sent)
+
     def remember(self, step: PastShare) -> None:
         """Keep the open step, whose share is the whole batch, until it has been committed."""
         self._recent = {

@@ -16,6 +16,7 @@ from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.core.elastic import ElasticNode, Loop, Work
 from geartrain.core.model.local_shards import local_tensor
+from geartrain.pool.environment import may_train_alone
 
 logger = logging.getLogger(__name__)
 
@@ -25,9 +26,14 @@ class ScriptLoop(Loop):
 
     Args:
         on_void_step: Called within the round of a step that the job repeats.
+        is_plain_alone: Whether the strategy changes nothing for a single worker, unless it looks ahead.
     """
 
-    def __init__(self, node: ElasticNode, progress: Progress, on_void_step: Callable[[], None]) -> None:
+    def __init__(
+        self, node: ElasticNode, progress: Progress, on_void_step: Callable[[], None], *, is_plain_alone: bool
+    ) -> None:
+        # Only `geartrain run` promises to behave like `python`. Other jobs reject an update that is not finite.
+        self._may_skip_rounds = is_plain_alone and may_train_alone() and progress.workers.ctx.num_workers == 1
         self._on_void_step = on_void_step
         self._node = node
         self._progress = progress
@@ -43,6 +49,10 @@ class ScriptLoop(Loop):
         self._has_reported_skip = False
 
     # --- a step ---
+
+    def may_skip_rounds(self) -> bool:
+        is_plain = self._dispatcher.look_ahead is None and self._progress.plan.local_samples is None
+        return self._may_skip_rounds and is_plain and self.owed.is_settled
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         """See `StepProvider`."""
@@ -60,9 +70,9 @@ class ScriptLoop(Loop):
     def skip_batch(self, step: OpenStep) -> None:
         """The other nodes wait for this one's part of the step, so it sends an empty one."""
         has_one_model = self._dispatcher.step_hooks.has_one_model
-        is_skipped = has_one_model and not self._dispatcher.has_synced
+        is_skipped = has_one_model and not (self._dispatcher.has_synced or self._node.is_solo)
         self._node.count(Work(samples=-step.work.num_samples, is_skipped=is_skipped))
-        if has_one_model and not is_skipped:  # too late to tell this round
+        if has_one_model and not (is_skipped or self._node.is_solo):  # too late to tell this round
             self.has_omitted_update = True
         if is_skipped and not self._node.is_main and not self._has_reported_skip:
             self._has_reported_skip = True
@@ -75,7 +85,7 @@ class ScriptLoop(Loop):
 
     def end_step(self, step: OpenStep) -> None:
         """Call before the node counts the step."""
-        if self._dispatcher.has_stepped:
+        if self._dispatcher.has_stepped and self._node.is_step_timed:
             node_samples = step.work.num_samples * self._progress.workers.ctx.num_workers
             self._node.count(Work(seconds=self._dispatcher.stopwatch, node_samples=node_samples))
         if self._has_main_skipped:  # this loop may have stepped its schedulers, unlike the main node's

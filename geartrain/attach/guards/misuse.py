@@ -159,8 +159,8 @@ class MisuseGuard:
         if self._manual_sync is not None:
             self._manual_sync.on_backward_end()
 
-    def reject_accumulation(self) -> None:
-        """Make the next backward pass raise if the loop has kept the gradients of a step that it has not taken."""
+    def reject_accumulation(self, refuse: Callable[[RunError], None]) -> None:
+        """Let the next backward pass `refuse` a loop that has kept the gradients of a step that it has not taken."""
         trained = (each for each in self._parameters if each.requires_grad)
         parameter = next((each for each in trained if each.grad is not None and each.grad.any()), None)
         if parameter is None:
@@ -169,10 +169,11 @@ class MisuseGuard:
         def check(gradient: Tensor) -> None:
             handle.remove()
             if parameter.grad is not None and parameter.grad.any():
-                raise self.error(
+                message = (
                     "the loop adds up the gradients of several batches, each of which the job has counted as a step.\n"
                     "  to accumulate gradients, give attach num_microbatches; to skip a batch, clear them"
                 )
+                refuse(self.error(message))
 
         handle = parameter.register_hook(check)
         self._handles.append(handle)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -138,7 +139,15 @@ class GradientSyncHooks(StepHooks):
         self._parameters: list[nn.Parameter] = []
         for layout in layouts:
             self._parameters.extend(layout.parameters)
+        self._bucket_layouts = layouts
         self._buckets = self._create_buckets(layouts)
+
+    @cached_property
+    def _buckets(self) -> GradientBuckets:
+        return self._create_buckets(self._bucket_layouts)
+
+    def release_buffers(self) -> None:
+        vars(self).pop("_buckets", None)
 
     def _create_buckets(self, layouts: Sequence[BucketLayout]) -> GradientBuckets:
         # The buckets need no autograd hooks of their own, because the loop calls `on_grad_ready`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -12,6 +13,9 @@ import torch
 
 _mps_users = 0
 """Open `including_generator_of` contexts for Apple's GPU. PyTorch does not say whether that is in use."""
+
+_MT19937_BYTES = 625 * 4  # its key and its position
+_last_numpy_state: tuple[bytes, Any] = (b"", None)
 
 
 @contextmanager
@@ -60,11 +64,25 @@ def fork_rng(seed: int | None = None) -> Iterator[None]:
 
 def get_global_rng_state() -> dict[str, Any]:
     """Return the state of the global generators, including that of the current CUDA device if CUDA is in use."""
-    state = {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state()}
+    state = {"python": random.getstate(), "numpy": _numpy_state(), "torch": torch.get_rng_state()}
     if _cuda_devices():
         state["cuda"] = torch.cuda.get_rng_state()
     if _mps_users:
         state["mps"] = torch.mps.get_rng_state()
+    return state
+
+
+def _numpy_state() -> Any:
+    """A loop's checkpointer asks in every step. NumPy needs 70 microseconds for that, and most loops never use it."""
+    global _last_numpy_state
+    generator = np.random.get_bit_generator()
+    if type(generator) is not np.random.MT19937:
+        return np.random.get_state()
+    memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
+    last_memory, state = _last_numpy_state
+    if memory != last_memory or state[3]:  # drawing a normal number that it has kept leaves that memory as it is
+        state = np.random.get_state()
+        _last_numpy_state = (memory, state)
     return state
 
 
