@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -38,7 +38,7 @@ from geartrain.attach.shield import Shield
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides
-from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.gradients.buckets import trainable, trainable_parameters
 from geartrain.core.hooks import NoOpHooks, StepHooks, TrainingLoop
 from geartrain.core.optim.optimizer_wrapper import OptimizerWrapper
 from geartrain.core.strategy_metrics import checked_metrics
@@ -47,6 +47,7 @@ from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 if TYPE_CHECKING:
     from geartrain.attach.look_ahead import LookAheadLoop
     from geartrain.common.torch_compat.loop_calls import ClipCall
+    from geartrain.core.strategy import Strategy
 
 
 class Phase(enum.Enum):
@@ -88,6 +89,15 @@ class LoopObserver:
         """Called after that, and before the strategy ends its step."""
 
 
+class ParameterWatch(Protocol):
+    """Handles a loop that changes which parameters it trains; see `Unfreezing`."""
+
+    @property
+    def has_changed(self) -> bool: ...
+
+    def before_gradients(self) -> None: ...
+
+
 class HookDispatcher:
     """Follows the `Phase` of a user's loop, and calls the strategy's `StepHooks` at the right points.
 
@@ -107,6 +117,7 @@ class HookDispatcher:
         stopwatch: Has the time of a timed iteration, without that in the strategy.
         look_ahead: Follows the loop if the strategy looks ahead.
         shield: Decides what an error in a hook means for the loop.
+        parameter_watch: Without one, the loop must keep training the same parameters.
         is_solo: Whether it only follows the phases, without the strategy and the observers; see `ElasticNode.is_solo`.
     """
 
@@ -127,6 +138,7 @@ class HookDispatcher:
         self.thread = threading.current_thread()
         self.shield = Shield()
         self.is_solo = False
+        self.parameter_watch: ParameterWatch | None = None
 
         self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
         self.backward = BackwardHooks(self, self.guard, self.parameters, loop.num_microbatches, last_backward)
@@ -160,9 +172,7 @@ class HookDispatcher:
 
     def register_hooks(self, step_hooks: StepHooks, user_optimizers: Sequence[Optimizer]) -> None:
         """Register all hooks. `user_optimizers` are the loop's optimizers, or a library's wrappers around them."""
-        self.step_hooks = step_hooks
-        self.loaded_weights = LoadedWeights(step_hooks, self.parameters)
-        self.guard.watch(step_hooks)
+        self._use_hooks(step_hooks)
         self.scaling.add_wrappers(user_optimizers)
         self.backward.register()
         self._optimizer_hooks.register(step_hooks)
@@ -172,6 +182,11 @@ class HookDispatcher:
         ATTACHED_LOOPS.register(self, owned_objects)
         self._follow_look_ahead()
         self._mark_step("begin")
+
+    def _use_hooks(self, step_hooks: StepHooks) -> None:
+        self.step_hooks = step_hooks
+        self.loaded_weights = LoadedWeights(step_hooks, self.parameters)
+        self.guard.watch(step_hooks)
 
     def add_observer(self, observer: LoopObserver) -> None:
         """Report to `observer` from now on."""
@@ -238,6 +253,11 @@ class HookDispatcher:
         return self._is_in_body and self.phase is Phase.SYNCING and not (self.has_stepped or self.step_hooks.owns_step)
 
     @property
+    def is_before_exchange(self) -> bool:
+        """Whether nothing of the open step has reached the other workers or the weights."""
+        return not (self._num_step_syncs or self.has_stepped or self.is_updating)
+
+    @property
     def has_user_batch_weight(self) -> bool:
         """Whether `attach` has got a `batch_weight`."""
         return isinstance(self._loop.batch_weight, ValidatedBatchWeight)
@@ -265,14 +285,20 @@ class HookDispatcher:
         if not self.is_updating:
             self.phase = Phase.BACKWARD
         self._has_trained = True
-        if self.is_solo:
+        if self.is_solo or not self._watch_parameters():
             return
         self.scaling.follow_scale(self.step_hooks, self.loaded_weights)
         for observer in self._observers:
             observer.before_gradients()
 
+    def _watch_parameters(self) -> bool:
+        """Return whether the step goes on, and has not become void."""
+        if self.parameter_watch is not None and not self.is_solo:
+            self.parameter_watch.before_gradients()
+        return not self.shield.is_down
+
     def on_gradient(self, parameter: nn.Parameter, *, last: bool) -> None:
-        if not (self.is_solo or self.scaling.unscales_gradients):
+        if not (self.is_solo or self.shield.is_down or self.scaling.unscales_gradients):
             self.step_hooks.on_grad_ready(parameter, last=last)
 
     def end_backward(self, *, last: bool) -> None:
@@ -289,7 +315,8 @@ class HookDispatcher:
         # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
         if self._has_trained and not self.has_synced:
             self.guard.check_in_iteration()
-            self._sync_gradients()
+            if self._watch_parameters():
+                self._sync_gradients()
 
     def _sync_gradients(self) -> None:
         if self._stepped_optimizers:
@@ -387,7 +414,8 @@ class HookDispatcher:
 
     def begin_update(self, optimizer: Optimizer, *, has_closure: bool) -> None:
         self.guard.check_batch()
-        if not self.is_solo:
+        # After the exchange, a change has no effect until the next step.
+        if not (self.is_solo or (self.parameter_watch is not None and self.parameter_watch.has_changed)):
             self.guard.check_trained_parameters(optimizer)
         if not has_closure:  # with one, backward runs inside step()
             self._sync_pending_gradients()
@@ -510,9 +538,10 @@ class HookDispatcher:
     def on_batch(self, *, is_last: bool = False, is_from_loader: bool = False) -> None:
         """Call when the loop gets a batch, with whether an evaluation or the end of an epoch follows its step."""
         self.guard.on_batch(is_from_loader=is_from_loader)
-        if self.look_ahead is not None and not self.shield.is_down:
+        if not (self.is_solo or self.shield.is_down):
             with self.shield:
-                self.look_ahead.on_batch(is_last=is_last)
+                if self._watch_parameters() and self.look_ahead is not None:
+                    self.look_ahead.on_batch(is_last=is_last)
 
     def skip_step(self) -> None:
         """Pass over a step for which the strategy's `Pace` leaves no time."""
@@ -592,16 +621,29 @@ class HookDispatcher:
 
     def drop_strategy(self) -> None:
         """Release the strategy and its buffers. Only the hooks of the optimizers stay, to count the steps."""
+        self._observers.clear()
+        self.parameter_watch = None
+        self._close_strategy()
+
+    def _close_strategy(self) -> None:
         self.backward.remove()
         self.backward.restart_count()
         self.guard.remove()
         self._remove_look_ahead()
-        self._observers.clear()
         self.step_hooks.close()
-        self.step_hooks = NoOpHooks()
-        self.loaded_weights = LoadedWeights(self.step_hooks, self.parameters)
-        self.guard.watch(self.step_hooks)
+        self._use_hooks(NoOpHooks())
         self.phase = Phase.BETWEEN_STEPS
+
+    def replace_strategy(self, strategy: Strategy, parameters: Sequence[nn.Parameter]) -> None:
+        """Attach `strategy` to other parameters, while the loop has no gradients for its next update."""
+        self._close_strategy()
+        self.parameters[:] = parameters
+        with trainable(parameters):
+            self.guard.follow_parameters()
+            self._use_hooks(strategy.attach(self._ctx, self.strategy_loop))
+            self.backward.register()
+        ATTACHED_LOOPS.register(self, parameters)
+        self._follow_look_ahead()
 
     def close(self) -> None:
         """Remove all hooks and unregister the loop."""

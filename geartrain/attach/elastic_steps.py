@@ -22,10 +22,12 @@ from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
 from geartrain.attach.elastic.signals import StopSignals
+from geartrain.attach.elastic.unfreezing import Unfreezing
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.pool_script import end_training
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.attach.verification.verifier import Verifier
+from geartrain.attach.wrappers.detection import is_sharded
 from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Assignment
@@ -61,7 +63,10 @@ class ElasticSteps:
         self._main_script = MainScript(self._node, progress)
         hooks = self._dispatcher.step_hooks
         is_plain_alone = isinstance(hooks, ChoosesStrategy) or (strategy.effect == "exact" and not hooks.owns_step)
-        self._loop = ScriptLoop(self._node, progress, self._void_step, is_plain_alone=is_plain_alone)
+        can_attach_again = is_plain_alone and not is_sharded(progress.model)
+        self._unfreezing = Unfreezing(self._node, progress, strategy if can_attach_again else None, self._reopen_step)
+        self._dispatcher.parameter_watch = self._unfreezing
+        self._loop = ScriptLoop(self._node, progress, self._void_step, self._unfreezing, is_plain_alone=is_plain_alone)
         self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
         self.metrics = self._loop.metrics
         self.total_local_samples = 0
@@ -120,8 +125,9 @@ class ElasticSteps:
     def _begin(self) -> None:
         if self._has_begun:
             return
-        setup = self._recipe.setup(self._main_script.settings, self._saved_node_state)
-        self._node.begin(self._loop, replace(setup, spec=setup.spec.replace(is_audited=self.verifier is not None)))
+        with self._unfreezing.trained.as_at_first():
+            setup = self._recipe.setup(self._main_script.settings, self._saved_node_state)
+            self._node.begin(self._loop, replace(setup, spec=setup.spec.replace(is_audited=self.verifier is not None)))
         self._has_begun = True
         # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
         atexit.register(self._close_job)
@@ -135,6 +141,7 @@ class ElasticSteps:
     def next_share(self) -> BatchShare | None:
         progress = self._progress
         self._begin()
+        self._unfreezing.between_steps()
         assignment = self._node.begin_step()
         progress.move_to(self._node.step)
         if assignment is None:
@@ -186,6 +193,13 @@ class ElasticSteps:
             return True
 
         VoidIteration(self._progress, renew_share)
+
+    def _reopen_step(self) -> None:
+        step = self._progress.open_step
+        assert step is not None, "its iteration was void"
+        step.share = self.next_share() or self._progress.whole_batch()
+        step.work = StepWork()
+        self._dispatcher.restart_timer()
 
     def make_up_lost_shares(self, load: Callable[[PastShare], tuple[StepWork, Any]]) -> Iterator[Any]:
         for item in self._loop.owed.compute(load):

@@ -52,8 +52,6 @@ class Fallback(Shield):
         self._progress = driver.progress
         self._dispatcher = driver.dispatcher
         self._model = driver.progress.model
-        self._trained = {parameter for parameter in self._model.parameters() if parameter.requires_grad}
-        self._frozen = {name: each for name, each in self._model.named_parameters() if not each.requires_grad}
         self._fate: _Fate | None = None  # from the error until `settle`
         self._updated_step: OpenStep | None = None
         self._refusal: Exception | None = None
@@ -64,9 +62,6 @@ class Fallback(Shield):
             raise RunError("{}", node.failure)
         if self._refusal is not None and self._dispatcher.has_synced:
             raise self._refusal
-        for name, parameter in self._frozen.items():
-            if parameter.requires_grad:
-                raise RunError("{} was unfrozen during the training.\n  train each phase in a run of its own", name)
 
     def refuse_after_exchange(self, error: Exception) -> None:
         self._refusal = error  # a void step would lose the gradients that the loop has kept
@@ -137,7 +132,8 @@ class Fallback(Shield):
         dispatcher = self._dispatcher
         if dispatcher.phase is not Phase.SYNCED or not dispatcher.has_synced or dispatcher.scaling.has_overflow:
             return False
-        return all(parameter.grad is None or parameter in self._trained for parameter in self._parameters())
+        trained = set(dispatcher.parameters)
+        return all(parameter.grad is None or parameter in trained for parameter in self._parameters())
 
     def _parameters(self) -> list[Any]:
         optimizers = self._dispatcher.optimizers
@@ -148,7 +144,7 @@ class Fallback(Shield):
         if fate is _Fate.VOID:
             self._progress.hold_attached_state()
             return
-        for parameter in self._trained:
+        for parameter in self._dispatcher.parameters:
             if not parameter.requires_grad:  # the exchange has given it zeros, with which its weight would decay
                 parameter.grad = None
 

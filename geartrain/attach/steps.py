@@ -222,7 +222,7 @@ class StepDriver(LoopObserver):
 
             self._begin_own_noise(data, begins_epoch=is_first)
             is_first = False
-            self._shielded(self.dispatcher.shield.check)  # the script may have unfrozen parameters for this epoch
+            self._shielded(self.dispatcher.shield.check)  # the node may have lost its job
             if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
                 yield from self.provider.make_up_lost_shares(load_past)
             work, item = load(step.share)

@@ -150,6 +150,10 @@ class Loop(Protocol):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of the main node's `shared_state_dict`."""
 
+    def prepare_load(self, state: dict[str, Any]) -> None:
+        """Get the same `state` before the strategies load theirs. This may replace them."""
+        return
+
     def may_skip_rounds(self) -> bool:
         """Return whether the next step could bypass the strategy, if this is the only worker; see `is_solo`."""
         return False
@@ -289,6 +293,14 @@ class ElasticNode(ABC):
     @abstractmethod
     def repeat_step(self) -> Assignment:
         """Return this node's new part of the open step, whose commit `is_repeated`. This never waits."""
+
+    @abstractmethod
+    def release_strategies(self) -> None:
+        """Forget them and any open step, so that new ones can join. The main node also dismisses the other members."""
+
+    @abstractmethod
+    def drop_out(self) -> None:
+        """On another node, take part in no round until `begin_step` has replaced this node's state by the job's."""
 
     @abstractmethod
     def count(self, work: Work) -> None:

@@ -53,6 +53,10 @@ class Audits:
         """Return whether the node has passed its last audit."""
         return node_id in self._passed
 
+    def forget_passes(self) -> None:
+        """Let every node that joins from now on need an audit."""
+        self._passed.clear()
+
     def admit(self, record: JobRecord, node_id: str) -> JobRecord:
         """Return the record with a new member, which an audit must verify first unless one has."""
         if not record.spec.is_audited or node_id in self._passed:

@@ -387,6 +387,12 @@ class Coordinator(RoundProtocol):
         """See `ElasticNode.request_audit`."""
         self._audits.is_requested = True
 
+    def dismiss_members(self) -> None:
+        """Go on alone, because the loop trains other parameters now. The others join again, and are audited."""
+        with self._lock:
+            self._audits.forget_passes()
+            self._cancel_round(after_removal(self.latest.replace(members=(self.latest.main,), audit_step=None)))
+
     def _round_is(self, purpose: str) -> bool:
         return self._round is not None and self._round.purpose.startswith(purpose)
 

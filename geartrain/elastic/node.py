@@ -26,7 +26,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.job_record import JobRecord, JobSpec, StandbyReason
+from geartrain.common.job_record import Advice, JobRecord, JobSpec, StandbyReason
 from geartrain.common.progress import note_progress
 from geartrain.common.sharing import AuditReport, Sharing
 from geartrain.core.context import Context
@@ -181,7 +181,7 @@ class Node(ElasticNode):
         session = self._session
         self._loop = loop
         self._setup = setup
-        self._shared = SharedTensors(loop, setup, [membership.shared_state for membership in self._rounds.memberships])
+        self._shared = SharedTensors(loop, setup, lambda: [each.shared_state for each in self._rounds.memberships])
         self._rounds.begin(loop, setup)
         session.connect()
         session.shards = tuple(self._workers.share(self._shard))
@@ -202,9 +202,12 @@ class Node(ElasticNode):
             saved={name: value for name, value in setup.saved.items() if name in _SAVED_FIELDS},
             timeout=session.options.timeout,
             min_nodes=session.options.min_nodes,
-            review=None if self.adapter is None else self.adapter.review,
+            review=None if self.adapter is None else self._review,
         )
         session.use_protocol(coordinator)
+
+    def _review(self, record: JobRecord) -> Advice:
+        return Advice() if self.adapter is None else self.adapter.review(record)  # a new strategy brings its own
 
     def _hash_shapes(self) -> str:
         model = self._setup.model
@@ -251,6 +254,20 @@ class Node(ElasticNode):
             position.assignment = self._next_assignment()
             position.awaits_share = position.awaits_share and position.assignment.fraction == 0
         return position.assignment
+
+    def release_strategies(self) -> None:
+        self._rounds.complete_updates()
+        self._rounds.close()
+        self._solo.end_silence()
+        if self._position.phase is StepPhase.IN_STEP:
+            self._position.phase = StepPhase.BETWEEN_STEPS
+            self._rounds.work.clear()
+        if isinstance(self._session.protocol, Coordinator):
+            self._session.protocol.dismiss_members()
+
+    def drop_out(self) -> None:
+        if self._workers.rank == 0:
+            self._session.participant.drop_out()
 
     def count(self, work: Work) -> None:
         self._rounds.work.add(work, self.step)

@@ -68,6 +68,12 @@ class Participant(RoundProtocol):
             self.record = record
             self._announce(state_id=record.state_id if record.main_id == self._presence.main_id else None)
 
+    def drop_out(self) -> None:
+        """Give up this node's state, so that the main node goes on without it, and then sends its own."""
+        with self._lock:
+            if self._presence.state is NodeState.TRAINING:
+                self._announce(state=NodeState.WAITING, state_id=None)
+
     def request_download(self, request: DownloadRequest | None) -> None:
         """Ask the main node for the state, or stop asking."""
         with self._lock:

@@ -56,7 +56,7 @@ class SharedTensors:
         ConfigurationError: If that holds anything but plain data. It would otherwise fail once a node asks for it.
     """
 
-    def __init__(self, loop: Loop, setup: LoopSetup, strategies: Sequence[SharedState]) -> None:
+    def __init__(self, loop: Loop, setup: LoopSetup, strategies: Callable[[], Sequence[SharedState]]) -> None:
         self._loop = loop
         self._setup = setup
         self._strategies = strategies
@@ -73,7 +73,7 @@ class SharedTensors:
         return {
             **self._loop_state(),
             "tensors": {name: tensor for name, tensor in self.tensors().items() if name not in trained},
-            "strategies": [strategy.shared_state_dict() for strategy in self._strategies],
+            "strategies": [strategy.shared_state_dict() for strategy in self._strategies()],
         }
 
     def _loop_state(self) -> dict[str, Any]:
@@ -99,7 +99,8 @@ class SharedTensors:
     def load(self, state: dict[str, Any]) -> None:
         """Restore what the main node has packed."""
         if "strategies" in state:
-            for strategy, shared in zip(self._strategies, state["strategies"], strict=True):
+            self._loop.prepare_load(state["loop"])
+            for strategy, shared in zip(self._strategies(), state["strategies"], strict=True):
                 strategy.load_shared_state_dict(shared)
         self._loop.load_shared_state_dict(state["loop"])
         self._loop.load_tensors(state["tensors"])

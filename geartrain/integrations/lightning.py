@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning.fabric.utilities import seed
-from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, Timer
+from lightning.pytorch.callbacks import BaseFinetuning, Checkpoint, EarlyStopping, Timer
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import rank_zero_only
@@ -290,6 +290,9 @@ class GeartrainStrategy(DDPStrategy):
         if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
             configs = [config for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
             self._set_while_training(self, "lr_scheduler_configs", configs)
+            # It also gets the trained parameters from there. These callbacks fail if they have missed an epoch.
+            callbacks = [each for each in trainer.callbacks if not isinstance(each, BaseFinetuning)]
+            self._set_while_training(trainer, "callbacks", callbacks)
 
     def _stop(self) -> None:
         trainer = self.lightning_module.trainer

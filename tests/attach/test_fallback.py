@@ -164,9 +164,16 @@ def test_an_error_in_attach(job_server, tmp_path):
     torch.testing.assert_close(weights, loop())
 
 
-def test_unfrozen_parameters(job_server, tmp_path):
-    weights, line, other = run_main(lambda node: loop(node, unfreezes_at=2), job_server, tmp_path)
-    assert other.rows and "from step 9 on, because 0.weight was unfrozen" in line
+def test_unfrozen_parameters_under_a_strategy_with_state(job_server, tmp_path):
+    [main] = run_nodes(
+        under_run(lambda node: loop(node, strategy="local_sgd", unfreezes_at=2)),
+        job_server,
+        tmp_path,
+        count=1,
+        join_step=None,
+    )
+    weights, [line] = main.result
+    assert "from step 9 on, because 0.weight was unfrozen" in line
     torch.testing.assert_close(weights, loop(unfreezes_at=2))
 
 
@@ -201,9 +208,14 @@ def test_provisional_weights_and_a_pending_mean(job_server, tmp_path):
 
 def test_without_the_permission_of_run_the_error_stays(job_server, tmp_path):
     [main] = run_nodes(
-        lambda node: loop(node, unfreezes_at=1), job_server, tmp_path, count=1, join_step=None, may_fail=True
+        lambda node: loop(node, strategy="local_sgd", unfreezes_at=1),
+        job_server,
+        tmp_path,
+        count=1,
+        join_step=None,
+        may_fail=True,
     )
-    assert "became trainable" in main.error
+    assert "0.weight was unfrozen" in main.error
 
 
 # --- unchanged scripts of libraries ---

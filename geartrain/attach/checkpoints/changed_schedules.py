@@ -23,7 +23,7 @@ def apply_changes(saved: Schedules, before: Schedules, now: Schedules) -> tuple[
     merged: Schedules = _merge(saved, before, now, "", changes)
     optimizers = zip(merged["optimizers"], saved["optimizers"], before["optimizers"], now["optimizers"], strict=True)
     for groups in optimizers:
-        for group, saved_group, old, new in zip(*groups, strict=True):
+        for group, saved_group, old, new in zip(*groups, strict=False):  # the script may have added some
             old_rate = old.get("initial_lr", old.get("lr"))
             if old_rate and "lr" in saved_group:
                 group["lr"] = saved_group["lr"] * (new.get("initial_lr", new["lr"]) / old_rate)

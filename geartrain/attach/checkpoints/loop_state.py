@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,11 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from geartrain.attach.checkpoints.changed_schedules import apply_changes
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.steps import StepDriver
+from geartrain.attach.trained_parameters import TrainedParameters
 from geartrain.checkpoint.frozen import check_same_base, omitted_checksums
 from geartrain.checkpoint.health import HealthCheck
 from geartrain.checkpoint.serialization import RebuiltTensor
+from geartrain.common.errors import RunError
 from geartrain.core.model.checksum import tensor_checksum
 from geartrain.core.model.local_shards import as_dtensor_like, is_dtensor, local_tensor
 from geartrain.core.task.rng import get_global_rng_state, set_global_rng_state
@@ -47,6 +50,8 @@ class LoopState:
         self._model = driver.dispatcher.strategy_loop.model
         self._optimizers = driver.dispatcher.optimizers
         self.is_sharded = any(is_dtensor(parameter) for parameter in self._model.parameters())
+        self._trained = TrainedParameters(self._model, self._optimizers)
+        self._first_trained = self._trained.state_dict()
         self._frozen_checksums = self._checksums_of_frozen_parameters()
         # A script that has loaded its own checkpoint has already decided which hyperparameters it keeps.
         self._initial_schedules = self._schedules.copy() if driver.step == 0 else None
@@ -127,6 +132,10 @@ class LoopState:
         if driver.ctx.rank == 0 or self.is_sharded or not driver.dispatcher.step_hooks.has_one_model:
             state["model"] = self._model_state()
             state["optimizers"] = [_optimizer_state(optimizer) for optimizer in self._optimizers]
+            self._trained.accept()
+            with suppress(RunError):  # only the script can create a parameter that it has added
+                if (trained := self._trained.state_dict()) != self._first_trained:
+                    state["parameters"] = trained
         return state
 
     def _model_state(self) -> dict[str, Any]:
@@ -151,11 +160,14 @@ class LoopState:
         for name, value in state["model"].items():
             weights[name] = current[name] if name in omitted else _placed_like(value, current.get(name))
         self._model.load_state_dict(weights)
+        if "parameters" in state:  # the script will skip the code that has unfrozen them
+            self._trained.load_state_dict(state["parameters"])
         for optimizer, saved in zip(self._optimizers, state["optimizers"], strict=True):
             _load_optimizer_state(optimizer, saved)
 
         driver = self._driver
-        if state["strategy"]:  # a main node that was left alone has saved none
+        # A main node that was left alone has saved none. One that trains other parameters attaches it again.
+        if state["strategy"] and not self._trained.has_changed:
             driver.dispatcher.loaded_weights.note_loaded_state()
             driver.dispatcher.step_hooks.load_state_dict(state["strategy"])
         driver.load_state_dict(state["progress"])

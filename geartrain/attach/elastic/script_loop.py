@@ -12,6 +12,7 @@ from geartrain.attach.elastic.local_updates import LocalUpdates
 from geartrain.attach.elastic.main_options import MainOptions
 from geartrain.attach.elastic.metrics import JobMetrics
 from geartrain.attach.elastic.owed_shares import OwedShares
+from geartrain.attach.elastic.unfreezing import Unfreezing
 from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.core.elastic import ElasticNode, Loop, Work
@@ -26,15 +27,23 @@ class ScriptLoop(Loop):
 
     Args:
         on_void_step: Called within the round of a step that the job repeats.
+        unfreezing: Follows the main node's choice of the trained parameters.
         is_plain_alone: Whether the strategy changes nothing for a single worker, unless it looks ahead.
     """
 
     def __init__(
-        self, node: ElasticNode, progress: Progress, on_void_step: Callable[[], None], *, is_plain_alone: bool
+        self,
+        node: ElasticNode,
+        progress: Progress,
+        on_void_step: Callable[[], None],
+        unfreezing: Unfreezing,
+        *,
+        is_plain_alone: bool,
     ) -> None:
         # Only `geartrain run` promises to behave like `python`. Other jobs reject an update that is not finite.
         self._may_skip_rounds = is_plain_alone and may_train_alone() and progress.workers.ctx.num_workers == 1
         self._on_void_step = on_void_step
+        self._unfreezing = unfreezing
         self._node = node
         self._progress = progress
         self._dispatcher = progress.dispatcher
@@ -143,7 +152,11 @@ class ScriptLoop(Loop):
         return tensors | self._progress.extra_tensors()
 
     def shared_state_dict(self) -> dict[str, Any]:
-        return self._progress.shared_state_dict() | self.own_state_dict()
+        parameters = self._unfreezing.trained.state_dict()
+        return self._progress.shared_state_dict() | self.own_state_dict() | {"parameters": parameters}
+
+    def prepare_load(self, state: dict[str, Any]) -> None:
+        self._unfreezing.follow_main_node(state["parameters"])
 
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         self._progress.load_shared_state_dict(state)

@@ -37,10 +37,7 @@ class MisuseGuard:
         self._loop = loop
         self._ctx = ctx
         self._current_step = current_step
-        self._parameters = trainable_parameters(loop.model)
-        self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
-        self._dtypes = {id(parameter): parameter.dtype for parameter in self._parameters}
-        self._manual_sync = _manual_sync_detector(self._parameters, ctx)
+        self.follow_parameters()
         self._in_iteration = False
         self._needs_batch = False
         self._has_batch = False
@@ -50,6 +47,14 @@ class MisuseGuard:
         self._is_optimizer_checked = False  # it has taken a step without communicating
         self._num_collectives = 0  # before that step
         self._handles: list[Any] = []
+
+    def follow_parameters(self) -> None:
+        """Expect the loop to train the parameters that require gradients now."""
+        model = self._loop.model
+        self._parameters = trainable_parameters(model)
+        self._names = {id(p): name for name, p in model.named_parameters() if p.requires_grad}
+        self._dtypes = {id(parameter): parameter.dtype for parameter in self._parameters}
+        self._manual_sync = _manual_sync_detector(self._parameters, self._ctx)
 
     def watch(self, step_hooks: StepHooks) -> None:
         """Call once the strategy is attached."""
