@@ -17,8 +17,8 @@ from __future__ import annotations
 import enum
 import math
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -166,6 +166,7 @@ class HookDispatcher:
         self._has_trained = False  # whether the loop has ever computed gradients
         self.num_steps = 0
         self._num_updates = 0
+        self._is_trying_update = False
         self._final_step: int | None = None  # the value of `num_steps` at the end of the training
         self._marks_steps = ctx not in ATTACHED_LOOPS  # of several attached loops on one rank, the first does
         self._marked_step = 0
@@ -225,7 +226,16 @@ class HookDispatcher:
 
     @property
     def _is_in_extra_update(self) -> bool:
-        return self.look_ahead is not None and self.look_ahead.hooks.is_updating
+        return self._is_trying_update or (self.look_ahead is not None and self.look_ahead.hooks.is_updating)
+
+    @contextmanager
+    def trying_update(self) -> Iterator[None]:
+        """Let a copy of an optimizer step the parameters within this block."""
+        self._is_trying_update = True
+        try:
+            yield
+        finally:
+            self._is_trying_update = False
 
     @property
     def is_syncing(self) -> bool:

@@ -253,7 +253,8 @@ def _rows(record: JobRecord, limits: Limits, *, looks_ahead: bool) -> list[Table
         rows.insert(1, TableRow.SIXTEEN_BITS)
     needed = _GRADIENTS_IN_FREE_MEMORY * gradients.num_bytes
     has_room = all(member.free_memory is None or member.free_memory >= needed for member in record.members)
-    if looks_ahead and limits.allows_look_ahead and has_room and shares_one_dataset(record):
+    has_passed = all(member.can_look_ahead for member in record.members)
+    if looks_ahead and limits.allows_look_ahead and has_room and has_passed and shares_one_dataset(record):
         rows.append(TableRow.LOOK_AHEAD)
     return rows
 

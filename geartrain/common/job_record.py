@@ -139,6 +139,7 @@ class Report(Message):
         local_position: How far it has read its own data, if it has any; see `Member.data_id`.
         is_delayed: Whether it begins its next step without waiting for the commit.
         counts_microbatches: See `JobSpec`. A loop shows only in its first step that it does not. None keeps the value.
+        can_look_ahead: See `Member`. None keeps the value.
         has_skipped: Whether the script has skipped the batch on any of its workers.
         has_omitted_update: Whether the script has left out a committed update since the weights were last compared.
         has_overflow: Whether its float16 gradients have overflowed, so that all members skip the step.
@@ -169,6 +170,7 @@ class Report(Message):
     local_position: NonNegativeInt | None = None
     is_delayed: bool = False
     counts_microbatches: bool | None = None
+    can_look_ahead: bool | None = None
     has_skipped: bool = False
     has_omitted_update: bool = False
     has_overflow: bool = False
@@ -204,6 +206,7 @@ class Member(Message):
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
         free_memory: The bytes of host memory that each of its workers could still allocate when it began.
+        can_look_ahead: False until the script's optimizers have taken a provisional step within its device's memory.
         max_share: The most samples of a global batch that it can take, if there is a limit.
         max_microbatch: The most samples that one of its workers can compute at once, if there is a limit.
         min_share, local_samples, needs_share: See `Capacity`.
@@ -226,6 +229,7 @@ class Member(Message):
     shards: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     speed: float | None = None
     free_memory: NonNegativeInt | None = None
+    can_look_ahead: bool = True
     max_share: NonNegativeInt | None = None
     max_microbatch: PositiveInt | None = None
     min_share: PositiveInt = 1

@@ -42,6 +42,7 @@ class NodeCapacity:
     max_share: int | None = None
     max_microbatch: int | None = None
     needs_share: bool = False
+    can_look_ahead: bool = True
     prefetch_steps: int = 0
     local_samples: int | None = None
     data_id: str | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from geartrain.common.job_record import JobRecord, Report
+from geartrain.common.job_record import JobRecord, Member, Report
 
 MIN_DEADLINE_SECONDS = 30.0
 
@@ -28,6 +28,8 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
     if main.counts_microbatches is not None:
         record = record.replace(spec=record.spec.replace(counts_microbatches=main.counts_microbatches))
 
+    record = record.replace(members=tuple(_with_trial(member, reports[member.id]) for member in record.members))
+
     positions = dict(record.local_positions)
     for member in record.members:
         position = reports[member.id].local_position
@@ -40,6 +42,10 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
     record = record.replace(members=members, local_positions=positions, is_delayed=is_delayed)
     samples += sum(report.made_up_samples for report in accepted)
     return record.replace(step=step, time=now, samples=record.samples + samples).at_step(step)
+
+
+def _with_trial(member: Member, report: Report) -> Member:
+    return member if report.can_look_ahead is None else member.replace(can_look_ahead=report.can_look_ahead)
 
 
 def _with_throughput(record: JobRecord, steps: int, samples: int, now: float) -> JobRecord:

@@ -56,6 +56,7 @@ def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
         sums=dict(sums),
         notes=tuple(note for report in reports for note in report.notes),
         is_delayed=any(report.is_delayed for report in reports),
+        can_look_ahead=reports[0].can_look_ahead and all(report.can_look_ahead for report in reports),
         has_skipped=any(report.has_skipped for report in reports),
         has_omitted_update=any(report.has_omitted_update for report in reports),
         samples=sum(report.samples for report in reports),

@@ -73,6 +73,7 @@ class LoopRecipe:
             max_share=None if plan.max_share is None else plan.max_share * whole.num_workers,
             max_microbatch=plan.max_microbatch,
             needs_share=self._progress.workers.ctx.node_role is NodeRole.MAIN,  # only the loop's body applies an update
+            can_look_ahead=False,  # until its `LookAheadTrial`
             prefetch_steps=plan.prefetch_steps,
             local_samples=plan.local_samples,
             data_id=None if plan.local_samples is None else identify_local_data(plan.dataset),

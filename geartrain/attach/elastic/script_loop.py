@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.attach.elastic.local_updates import LocalUpdates
+from geartrain.attach.elastic.look_ahead_trial import LookAheadTrial
 from geartrain.attach.elastic.main_options import MainOptions
 from geartrain.attach.elastic.metrics import JobMetrics
 from geartrain.attach.elastic.owed_shares import OwedShares
@@ -51,6 +52,8 @@ class ScriptLoop(Loop):
         self._main_options = MainOptions(node, progress.dispatcher)
         self._local_updates = LocalUpdates(progress)
         self._dispatcher.add_observer(self._local_updates)
+        self._look_ahead_trial = LookAheadTrial(node, progress.dispatcher)
+        self._dispatcher.add_observer(self._look_ahead_trial)
         self.owed = OwedShares(node, progress)
         self._dispatcher.add_observer(self.owed)
         self._data_checksum: tuple[int, int] | None = None
@@ -108,6 +111,7 @@ class ScriptLoop(Loop):
     def complete_report(self, report: Report) -> Report:
         report = report.replace(
             has_overflow=self._dispatcher.scaling.has_overflow,
+            can_look_ahead=self._look_ahead_trial.has_passed,
             data_checksum=self._data_checksum,
             counts_microbatches=self._progress.counts_microbatches if self._progress.plan.unit > 1 else None,
         )

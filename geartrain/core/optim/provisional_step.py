@@ -7,21 +7,32 @@ another optimizer that it wraps.
 from __future__ import annotations
 
 import copy
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.torch_compat.optimizer_steps import attributes_without_hooks, step_without_hooks
-from geartrain.core.gradients.backward import match_parameter_strides
+from geartrain.common.errors import RunError
+from geartrain.common.torch_compat import tree_leaves
+from geartrain.common.torch_compat.optimizer_steps import (
+    attributes_without_hooks,
+    preserved_versions,
+    step_without_hooks,
+)
+from geartrain.common.units import format_size
+from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters
 from geartrain.core.optim.shardability import is_optimizer_shardable
 
 GroupOptions = list[dict[str, Any]]
 """The numeric options of each parameter group, such as "lr" and "betas"."""
+
+_COPIES_OF_WEIGHTS = 2  # the shared ones, and the temporary values of an update
+_TRIAL_GRADIENT = 1e-3  # some optimizers divide by a gradient's norm
 
 
 def allows_partial_steps(optimizer: Optimizer) -> bool:
@@ -42,6 +53,45 @@ def step_provisionally(optimizer: Optimizer, model: nn.Module, parameters: Colle
     step_without_hooks(scratch)
 
 
+@torch.no_grad()
+def try_provisional_step(optimizer: Optimizer, model: nn.Module) -> None:
+    """Take one that is as large as any of look-ahead, and undo it. Raise if it fails, or would not fit."""
+    trained = [parameter for parameter in optimizer_parameters(optimizer) if parameter.requires_grad]
+    stepped = trained
+    if allows_partial_steps(optimizer):
+        stepped = sorted(trained, key=Tensor.numel)[-1:]
+    _check_device_memory(optimizer, trained, stepped)
+    gradients = {parameter: parameter.grad for parameter in optimizer_parameters(optimizer)}
+    weights = [parameter.detach().clone() for parameter in stepped]
+    with preserved_versions(stepped):
+        try:
+            for parameter in gradients:
+                parameter.grad = None
+            for parameter in stepped:
+                parameter.grad = torch.full_like(parameter, _TRIAL_GRADIENT)
+            step_provisionally(optimizer, model, set(stepped))
+        finally:
+            for parameter, gradient in gradients.items():
+                parameter.grad = gradient
+            for parameter, values in zip(stepped, weights, strict=True):
+                parameter.copy_(values)
+
+
+def _check_device_memory(optimizer: Optimizer, trained: Sequence[Tensor], stepped: Sequence[Tensor]) -> None:
+    """Some drivers move an excess to host memory, where it is slow, instead of refusing it."""
+    needed = Counter[torch.device]()
+    for parameter in trained:
+        needed[parameter.device] += parameter.nbytes  # the gradients of the earlier step
+    for parameter in stepped:
+        state = [value for value in tree_leaves(optimizer.state.get(parameter, {})) if isinstance(value, Tensor)]
+        needed[parameter.device] += _COPIES_OF_WEIGHTS * parameter.nbytes + sum(value.nbytes for value in state)
+    for device, nbytes in needed.items():
+        if device.type == "cuda":
+            cached = max(0, torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device))
+            if nbytes > torch.cuda.mem_get_info(device)[0] + cached:
+                raise torch.OutOfMemoryError(f"it needs {format_size(nbytes)} more than the loop on {device}")
+
+
 def _copy_optimizer(optimizer: Optimizer, parameters: Collection[Tensor], memo: dict[int, Any]) -> Optimizer:
     """Unlike `copy.deepcopy`, keep all attributes. `memo` holds what has been copied, and what must not be."""
     scratch = object.__new__(type(optimizer))
@@ -50,6 +100,8 @@ def _copy_optimizer(optimizer: Optimizer, parameters: Collection[Tensor], memo: 
     if "state" in attributes and id(optimizer.state) not in memo:
         memo[id(optimizer.state)] = _copy_state(optimizer.state, parameters, memo)
     for value in attributes.values():
+        if isinstance(value, ModuleType):  # such as a compiled extension
+            memo[id(value)] = value
         items = value if isinstance(value, list | tuple) else [value]
         for item in items:
             if isinstance(item, Optimizer) and id(item) not in memo:
@@ -66,6 +118,8 @@ def _copy_state(state: dict[Any, Any], parameters: Collection[Tensor], memo: dic
             continue
         if isinstance(values, dict):
             for value in values.values():
+                if getattr(value, "is_paged", False):  # a GPU's kernel would fail on a copy, and take the process along
+                    raise RunError("look-ahead cannot copy the state of a paged optimizer.\n  use delay=0, or auto")
                 if type(value) is Tensor:  # much faster than `deepcopy`
                     memo[id(value)] = value.detach().clone()
         copied[copy.deepcopy(key, memo)] = copy.deepcopy(values, memo)

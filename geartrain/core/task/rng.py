@@ -75,7 +75,7 @@ def get_global_rng_state() -> dict[str, Any]:
 def _numpy_state() -> Any:
     """A loop's checkpointer asks in every step. NumPy needs 70 microseconds for that, and most loops never use it."""
     global _last_numpy_state
-    generator = np.random.get_bit_generator()
+    generator = np.random.mtrand.get_bit_generator()
     if type(generator) is not np.random.MT19937:
         return np.random.get_state()
     memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
