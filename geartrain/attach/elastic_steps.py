@@ -8,7 +8,7 @@ import math
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from statistics import fmean
 from typing import Any
@@ -22,6 +22,7 @@ from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
 from geartrain.attach.elastic.signals import StopSignals
+from geartrain.attach.elastic.smaller_passes import SmallerPasses
 from geartrain.attach.elastic.unfreezing import Unfreezing
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.pool_script import end_training
@@ -67,6 +68,7 @@ class ElasticSteps:
         self._unfreezing = Unfreezing(self._node, progress, strategy if can_attach_again else None, self._reopen_step)
         self._dispatcher.parameter_watch = self._unfreezing
         self._loop = ScriptLoop(self._node, progress, self._void_step, self._unfreezing, is_plain_alone=is_plain_alone)
+        self._smaller_passes = None if self._node.is_main else SmallerPasses(self._node, progress)
         self._signals = StopSignals(self._node, lambda: self._dispatcher.is_in_step)
         self.metrics = self._loop.metrics
         self.total_local_samples = 0
@@ -99,9 +101,15 @@ class ElasticSteps:
         """On the main node, let `finish` call `load` for the model that all nodes end with."""
         self._load_final_model = load
 
+    def around_passes(self) -> AbstractContextManager[None]:
+        """Return the context for forward and backward passes, which may end them early if memory runs out."""
+        return (self._smaller_passes or self._dispatcher.shield).around_passes()
+
     # --- before the first step ---
 
     def prepare_shares(self) -> None:
+        if self._smaller_passes is not None:
+            self._smaller_passes.follow_earlier_starts()
         # The job's record has them. Data that is local never travels, and the parts of a sharded model differ.
         if self._progress.plan.local_samples is None and self._progress.workers.replica_size == 1:
             self.verifier = Verifier(self._node, self._progress, self._begin, lambda: not self._loop.owed.has_any)
@@ -365,8 +373,11 @@ class ElasticSteps:
         error = sys.exception() or getattr(sys, "last_value", None)
         description = None if error is None else describe_error(error)
         try:
-            if self.verifier is not None:
+            if self._smaller_passes is not None and (lack_of_memory := self._smaller_passes.explain(error)):
+                description = lack_of_memory
+            elif self.verifier is not None:
                 description = description and self.verifier.explain(description)
+            if self.verifier is not None:
                 self.verifier.close()
             if self._node.is_main and self._ctx.num_workers > 1 and self._dispatcher.look_ahead is not None:
                 self._dispatcher.look_ahead.hooks.stop_alone()

@@ -119,6 +119,7 @@ class ShardedLoader:
             is_under_library=is_under_library,
         )
         driver.set_plan(plan, stop_loading=source.stop_workers)
+        self._read_plan = self._progress.plan
         self._position.use_generators(source.generators)
         if source.prepared is not None:
             from geartrain.attach.data.accelerate_resume import redirect_skipping
@@ -310,6 +311,9 @@ class ShardedLoader:
         return self._describe_step(past.share, StepSamples(batches=list(past.batches)), microbatches, batches)
 
     def _read_step(self, reader: _Reader, share: BatchShare) -> _ReadStep:
+        if self._read_plan is not self._progress.plan:  # the passes have become smaller
+            self._read_plan = self._progress.plan
+            reader.restart_prefetching()
         if reader.index < self._position.index:
             reader.skip_to(self._position.index)
             self._driver.dispatcher.restart_timer()

@@ -304,6 +304,14 @@ class ElasticNode(ABC):
         """On another node, take part in no round until `begin_step` has replaced this node's state by the job's."""
 
     @abstractmethod
+    def limit_passes(self, max_microbatch: int) -> None:
+        """On another node with one worker, `drop_out`, and return with this `Member.max_microbatch`."""
+
+    @abstractmethod
+    def count_earlier_errors(self, error: str) -> int:
+        """After `wait_for_job`, return how often a node with this one's name has left the job with `error`."""
+
+    @abstractmethod
     def count(self, work: Work) -> None:
         """Report `work` with the next commit. One worker may call this alone."""
 

@@ -269,6 +269,18 @@ class Node(ElasticNode):
         if self._workers.rank == 0:
             self._session.participant.drop_out()
 
+    def limit_passes(self, max_microbatch: int) -> None:
+        participant = self._session.participant
+        participant.node = participant.node.replace(max_microbatch=max_microbatch)
+        participant.drop_out()
+
+    def count_earlier_errors(self, error: str) -> int:
+        record = None if self._session.protocol is None else self._session.protocol.latest
+        events = () if record is None else record.events
+        name = self._session.options.name
+        count: int = self._workers.share(sum(event.name == name and event.detail == error for event in events))[0]
+        return count
+
     def count(self, work: Work) -> None:
         self._rounds.work.add(work, self.step)
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource
-from geartrain.attach.data.work_split import SplitBatches, split_each_batch, split_with_limit
+from geartrain.attach.data.work_split import BatchShare, Microbatch, SplitBatches, split_each_batch, split_with_limit
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.sharded_loader import LoadedStep, ShardedLoader
@@ -66,7 +65,7 @@ class JobSteps:
 
         self._max_microbatch = own_size
         self._max_share = None
-        self._split: SplitBatches = partial(split_with_limit, limit=own_size)
+        self._split: SplitBatches = self._split_with_limit
         if coupled_loss and own_size < job_size:
             raise StrategyError(
                 f"the loss compares the samples of a batch of {job_size}, but this node's batch size is {own_size}."
@@ -79,6 +78,9 @@ class JobSteps:
                 job_size = self.batch_size
         self.source.set_batch_size(job_size)
         self.source.batches_per_step = self.batch_size // job_size
+
+    def _split_with_limit(self, batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
+        return split_with_limit(batches, share, self._progress.plan.max_microbatch or self._max_microbatch)
 
     def connect(self, job: AttachedJob, on_job_end: Callable[[], None] = lambda: None) -> None:
         """Yield the steps of `job` from now on, and call `on_job_end` when it has no more for this node."""

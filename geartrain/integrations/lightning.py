@@ -330,6 +330,11 @@ class GeartrainStrategy(DDPStrategy):
         step = self._loaded_step
         self._drop_logs_if_alone()
         is_extra = self._loop.job is not None and self._loop.job.driver.dispatcher.shield.is_extra
+        output = None  # if memory runs out
+        if is_extra and self._microbatch_index == 0:
+            with self._loop.around_passes():
+                output = super().training_step(*args, **options)
+            return output
         if self._logs is None or step is None or is_extra:
             return super().training_step(*args, **options)
         weight = step.microbatches[self._microbatch_index].weight

@@ -129,7 +129,9 @@ class TrainingLoopAdapter:
             self.job.driver.dispatcher.on_batch(is_last=is_last)
 
     def around_passes(self) -> AbstractContextManager[None]:
-        """See `Shield.around_passes`."""
+        """See `ElasticSteps.around_passes`."""
+        if self.job is not None and self.job.elastic is not None:
+            return self.job.elastic.around_passes()
         return self._dispatcher.shield.around_passes()
 
     def use_shared_order(self) -> None:

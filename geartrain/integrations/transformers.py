@@ -12,6 +12,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
@@ -201,6 +202,7 @@ class GeartrainTrainer(Trainer):
         while True:
             for lost in self._job_steps.lost_shares():
                 self._run_microbatches(model, job, lost, self._count_items(lost, self.args.device))
+            loss = torch.zeros((), device=self.args.device)  # if memory runs out
             with self._loop.around_passes():
                 loss = self._run_microbatches(model, job, step, num_items_in_batch)
             if (repeated := self._job_steps.repeat_void_step()) is None:

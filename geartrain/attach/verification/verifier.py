@@ -47,6 +47,10 @@ _Item = TypeVar("_Item")
 _Test = Generator[Trial, StepOutcome, None]
 
 
+class _PassesHalved(Exception):
+    """Memory has run out in an extra step, so its test proves nothing; see `SmallerPasses`."""
+
+
 @dataclass
 class _Audit:
     """An audit step.
@@ -109,11 +113,12 @@ class Verifier(LoopObserver):
 
     def run_first_test(self, data: LoopData[_Item]) -> Iterator[_Item]:
         """Yield extra steps, and then give the node their finding."""
+        plan = self._progress.plan
         if self._first_test is None:
             test = self._first_trials(data)
             self._first_test = (test, next(test))
         test, trial = self._first_test
-        with suppress(StopIteration):
+        with suppress(StopIteration, _PassesHalved):
             if self._left_outcome is not None:
                 trial = test.send(self._left_outcome)
             while True:
@@ -122,7 +127,8 @@ class Verifier(LoopObserver):
                 trial = test.send((yield from self._run_trial(data, trial)))
         self._first_test = None
         self._collated = {}
-        self.is_first_test_due = False
+        self._is_in_part = False
+        self.is_first_test_due = self._progress.plan is not plan
 
     def _first_trials(self, data: LoopData[Any]) -> _Test:
         assert data.source is not None, "otherwise no test is due"
@@ -168,10 +174,14 @@ class Verifier(LoopObserver):
 
     def _run_extra_step(self, item: _Item, conditions: Conditions, seed: int) -> Generator[_Item, None, StepOutcome]:
         step = self._extra_step = ExtraStep(self._progress, conditions, seed)
+        plan = self._progress.plan
         try:
             yield item
         finally:
             step.settle()
+        if self._progress.plan is not plan:
+            self._extra_step = None
+            raise _PassesHalved
         return step.outcome
 
     def end_extra_step(self) -> None:
@@ -274,6 +284,10 @@ class Verifier(LoopObserver):
 
     def run_audit(self, work: StepWork, data: LoopData[_Item]) -> Iterator[_Item]:
         """After `begin_audit` on another node, yield its extra steps."""
+        with suppress(_PassesHalved):  # this node has dropped out
+            yield from self._run_audit(work, data)
+
+    def _run_audit(self, work: StepWork, data: LoopData[_Item]) -> Iterator[_Item]:
         audit = self._audit
         if audit is None or audit.plan is None or self._node.is_main:
             return
