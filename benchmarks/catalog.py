@@ -134,6 +134,7 @@ BENCHMARKS = (
         "host-memory", "speed.host_memory:bytes_per_parameter", 5, "an elastic node's extra memory", needs="nats-server"
     ),
     Benchmark("pool-start", "speed.pool_start:added_time", 2, "what `run` adds to a script's start", timed=True),
+    Benchmark("pool-alone", "speed.alone:step_cost", 4, "what `run` adds to a step without other machines", timed=True),
     Benchmark(
         "speed-commands",
         "speed.commands.benchmark:command_times",

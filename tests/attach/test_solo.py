@@ -1,6 +1,7 @@
 """A main node that is alone under `geartrain run` takes its steps without rounds, and as `python` would."""
 
 import os
+import pkgutil
 from pathlib import Path
 from unittest import mock
 
@@ -16,6 +17,9 @@ from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
+
+TRAINER_LOG = "transformers.trainer_callback.CallbackHandler.on_log"
+LIGHTNING_LOG = "lightning.pytorch.trainer.connectors.logger_connector.result._ResultMetric.update"
 
 
 def with_rare_reports(script):
@@ -95,15 +99,12 @@ def test_a_library_trains_and_logs_as_always(train, job_server, workdir, tmp_pat
     pytest.importorskip("transformers" if train is with_trainer else "lightning")
 
     def train_and_log(node):
+        name = TRAINER_LOG if train is with_trainer else LIGHTNING_LOG
+        with mock.patch(name, autospec=True, side_effect=pkgutil.resolve_name(name)) as log:
+            weights = train(node, **({"logging_steps": 2} if train is with_trainer else {}))
         if train is with_trainer:
-            target, options = "transformers.trainer_callback.CallbackHandler.on_log", {"logging_steps": 2}
-        else:
-            target, options = "lightning.pytorch.trainer.connectors.logger_connector.result._ResultMetric.update", {}
-        with mock.patch(target) as log:
-            weights = train(node, **options)
-        if train is with_trainer:
-            return weights, [call.args[3]["loss"] for call in log.call_args_list if "loss" in call.args[3]]
-        return weights, [sum(float(call.args[0]) for call in log.call_args_list) / log.call_count]
+            return weights, [call.args[4]["loss"] for call in log.call_args_list if "loss" in call.args[4]]
+        return weights, [sum(float(call.args[1]) for call in log.call_args_list) / log.call_count]
 
     def script(node):
         with failing("geartrain.elastic.rounds.NodeRounds.start_round", lambda: True):

@@ -88,6 +88,8 @@ def _numpy_state() -> Any:
 
 def set_global_rng_state(state: Mapping[str, Any]) -> None:
     """Restore a state that `get_global_rng_state` returned, possibly for another CUDA device."""
+    global _last_numpy_state
+    _last_numpy_state = (b"", None)  # the same memory may now come with a kept normal number
     random.setstate(state["python"])
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])
