@@ -8,7 +8,6 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.core.context import Context
-from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 from geartrain.runtime.real.context import RealContext
 
 JOIN_VARIABLE = "GEARTRAIN_JOIN"
@@ -49,6 +48,7 @@ def join_job(
 
     # Every script imports this module, but only elastic jobs need the protocol and the NATS client.
     from geartrain.elastic.node import connect_node
+    from geartrain.runtime.launch.watchdog.deadline import DEFAULT_TIMEOUT
 
     ctx.elastic = connect_node(
         ctx, ctx.recorder, invite, timeout or DEFAULT_TIMEOUT, is_main=is_main, needs_final_model=needs_final_model

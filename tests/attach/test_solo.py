@@ -108,11 +108,10 @@ def test_a_library_trains_and_logs_as_always(train, job_server, workdir, tmp_pat
 
     def script(node):
         with failing("geartrain.elastic.rounds.NodeRounds.start_round", lambda: True):
-            result = train_and_log(node)
-        assert Path("ended").read_text() == "finished\n"
-        return result
+            return train_and_log(node)
 
-    [main] = run_nodes(with_rare_reports(script), job_server, tmp_path, count=1, join_step=None)
-    weights, losses = train_and_log(None)
-    torch.testing.assert_close(main.result[0], weights)
-    assert losses and main.result[1] == pytest.approx(losses, rel=1e-4)
+    [main] = run_nodes(with_rare_reports(under_run(script)), job_server, tmp_path, count=1, join_step=None)
+    (weights, losses), lines = main.result
+    plain_weights, plain_losses = train_and_log(None)
+    torch.testing.assert_close(weights, plain_weights)
+    assert lines == [] and losses and losses == pytest.approx(plain_losses, rel=1e-4)
