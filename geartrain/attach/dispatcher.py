@@ -89,7 +89,7 @@ class LoopObserver:
         """Called after that, and before the strategy ends its step."""
 
 
-class ParameterWatch(Protocol):
+class UnfreezingWatch(Protocol):
     """Handles a loop that changes which parameters it trains; see `Unfreezing`."""
 
     @property
@@ -138,7 +138,7 @@ class HookDispatcher:
         self.thread = threading.current_thread()
         self.shield = Shield()
         self.is_solo = False
-        self.parameter_watch: ParameterWatch | None = None
+        self.parameter_watch: UnfreezingWatch | None = None
 
         self.guard = MisuseGuard(loop, ctx, lambda: self._marked_step)
         self.backward = BackwardHooks(self, self.guard, self.parameters, loop.num_microbatches, last_backward)
@@ -381,9 +381,10 @@ class HookDispatcher:
         if self.shield.is_down or self.is_solo:
             return nullcontext()
         if call.limit < math.inf:  # otherwise it only measures the norm
-            for observer in self._observers:
-                observer.on_clip(str(call))
-        return nullcontext() if self.look_ahead is None else self.look_ahead.clipping(call)
+            with self.shield:
+                for observer in self._observers:
+                    observer.on_clip(str(call))
+        return nullcontext() if self.look_ahead is None or self.shield.is_down else self.look_ahead.clipping(call)
 
     @property
     def scaler_view(self) -> Optimizer | None:
@@ -411,14 +412,18 @@ class HookDispatcher:
         num_updates = self._num_updates
         result = scaler_step()
         if self._num_updates == num_updates and not self.shield.is_down:
-            optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
-            self.begin_update(optimizer, has_closure=False)
-            if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
-                self.step_hooks.step(self._optimizer_hooks.step_for_strategy)
-            elif self.step_hooks.owns_step:
-                self.step_hooks.step(lambda: None)
-            self.end_update(optimizer)
+            with self.shield:
+                self._step_without_update(optimizer)
         return result
+
+    def _step_without_update(self, optimizer: Optimizer) -> None:
+        optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
+        self.begin_update(optimizer, has_closure=False)
+        if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
+            self.step_hooks.step(self._optimizer_hooks.step_for_strategy)
+        elif self.step_hooks.owns_step:
+            self.step_hooks.step(lambda: None)
+        self.end_update(optimizer)
 
     # --- the update ---
 

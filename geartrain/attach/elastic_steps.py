@@ -18,6 +18,7 @@ from torch import Tensor
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare
+from geartrain.attach.elastic.device_room import check_room_for_buffers
 from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
@@ -156,6 +157,8 @@ class ElasticSteps:
             return None
         if not self._node.is_step_timed:  # nothing has changed
             return self._last_share
+        if self._dispatcher.is_solo and not (self._node.is_solo or progress.plan.is_under_library):
+            check_room_for_buffers(self._dispatcher.parameters)
         self._dispatcher.set_solo(self._node.is_solo)
         self._last_share = self._share_of_new_step(assignment)
         return self._last_share

@@ -351,7 +351,8 @@ class StepDriver(LoopObserver):
         if role.owns_run:
             self._count_skipped_batch(is_refused=has_waiting_peers and not role.is_elastic)
         if has_waiting_peers:
-            self.provider.skip_batch(step)
+            with self.dispatcher.shield:
+                self.provider.skip_batch(step)
 
     def _count_skipped_batch(self, *, is_refused: bool) -> None:
         """Report a step without an update, and refuse a loop that skips to a position that the job has restored."""
@@ -464,7 +465,10 @@ class StepDriver(LoopObserver):
         means = self.workers.means(values)
         if self.ctx.node_role.is_elastic:  # its nodes meet only between steps
             self.end_step_if_taken()
-        return means if self.dispatcher.shield.is_down else self.provider.job_means(means)
+        if not self.dispatcher.shield.is_down:
+            with self.dispatcher.shield:
+                means = self.provider.job_means(means)
+        return means
 
     # --- before the first step ---
 

@@ -38,11 +38,18 @@ from geartrain.checkpoint.retention import Retention
 from geartrain.checkpoint.retry import CheckpointRetry
 from geartrain.checkpoint.script_runs import list_runs, lock_run, run_folder, worker_folder, write_checkpoint
 from geartrain.checkpoint.serialization import read_state, report_invalid_state
-from geartrain.common.errors import ConfigurationError, GeartrainError, NonFiniteLossError, UnitError
+from geartrain.common.errors import (
+    ConfigurationError,
+    GeartrainError,
+    NonFiniteLossError,
+    RunError,
+    UnitError,
+    describe_error,
+)
 from geartrain.common.output_files import lock_folder, wrap_write_errors
 from geartrain.common.storage import parse_location
 from geartrain.common.units import parse_time
-from geartrain.pool.environment import END_FILE_VARIABLE, resume_setting
+from geartrain.pool.environment import END_FILE_VARIABLE, may_train_alone, resume_setting
 
 logger = logging.getLogger(__name__)
 
@@ -293,6 +300,10 @@ class LoopCheckpointer(StepObserver):
             write_checkpoint(worker_folder(run, self._rank), step, state, self._describe_run())
         except GeartrainError as error:
             return error
+        except Exception as error:  # under `python`, the script would not have saved here
+            if not may_train_alone() or self._driver.ctx.num_workers > 1:
+                raise
+            return RunError("{}", describe_error(error))
         self._saved_step = step
         self._driver.provider.note_checkpoint(step)
         return None
