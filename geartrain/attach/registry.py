@@ -109,7 +109,8 @@ class AttachedLoopRegistry:
             loop.on_other_optimizer_step(optimizer)
 
     def _on_submodule_registered(self, module: nn.Module, name: str, submodule: nn.Module | None) -> None:
-        if submodule is None or not is_parallel_wrapper(module):
+        # `DataParallel` stays within this process. With two GPUs, the Trainer creates one for each evaluation.
+        if submodule is None or not is_parallel_wrapper(module) or isinstance(module, nn.DataParallel):
             return
         if any(parameter in self for parameter in submodule.parameters()):
             raise wrapped_after_attach_error(module)

@@ -148,6 +148,11 @@ class GeartrainTrainer(Trainer):
                 f"{type(self).__name__} keeps generated samples across steps, so an elastic job cannot divide its "
                 "batches.\n  train it on a fixed cluster with torchrun"
             )
+        if (count := self.args.n_gpu) > 1:  # it then counts labels and scales its loss for `DataParallel`
+            raise StrategyError(
+                f"the Trainer divides each batch between {count} GPUs in one process.\n"
+                f"  use `geartrain run --workers {count}`, which keeps the batch, or give the script only one GPU"
+            )
 
     @explain_missing_names()
     def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **options: Any) -> Any:

@@ -27,6 +27,12 @@ ALONE_VARIABLE = "GEARTRAIN_MAY_TRAIN_ALONE"
 SEED_VARIABLE = "GEARTRAIN_SEED"
 """The internal environment variable with a job's seed, a colon, and the folder that counts its interpreters."""
 
+CARD_VARIABLE = "GEARTRAIN_CARD"
+"""The internal environment variable with a node's only GPU, which replaces any that its script picks."""
+
+CARD_USE_VARIABLE = "GEARTRAIN_CARD_USE"
+"""The internal environment variable that asks a script which GPUs it uses; see `card_use_variables`."""
+
 FIXED_JOB_VARIABLE = "GEARTRAIN_FIXED_JOB"
 """The internal environment variable with the `RankAssignment` of a process in a fixed job."""
 

@@ -61,6 +61,14 @@ class FileSource:
         self._contents[content.sha256] = data
         return content
 
+    def copy(self, content: FileContent, target: Path) -> None:
+        """Write an offered content to a new file of this machine."""
+        offered = self._contents[content.sha256]
+        if isinstance(offered, bytes):
+            target.write_bytes(offered)
+        else:
+            shutil.copyfile(offered, target)
+
     def answer(self, request: ChunkRequest) -> bytes | None:
         """Return the answer to a request, or None if it is for something that this job does not offer."""
         content = self._contents.get(request.sha256)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from geartrain.common.redaction import redact_secrets
-from geartrain.pool.environment import RESUME_VARIABLE, script_environment
+from geartrain.pool.environment import CARD_VARIABLE, RESUME_VARIABLE, script_environment
 from geartrain.pool.job_folder import CopyContent, JobFolder
 from geartrain.pool.processes import ScriptProcesses, find_python, is_python
 
@@ -30,10 +30,11 @@ _HUB_ACCESS = (
 
 @dataclass(frozen=True)
 class HelperNode:
-    """One start of the script in `folder`, whose output goes to `log`."""
+    """One start of the script in `folder`, whose output goes to `log`. With `card`, it sees only that GPU."""
 
     folder: JobFolder
     log: Path
+    card: str | None = None
 
     async def unpack(self, copy: CopyContent, kept_cache: Path) -> None:
         """Run `JobFolder.unpack` in a thread. That cannot be cancelled, and must end before the folder is deleted."""
@@ -54,7 +55,9 @@ class HelperNode:
             environment.pop(name, None)
         if invite_file is not None:
             environment["GEARTRAIN_JOIN"] = str(invite_file)
-        command = local_command(manifest.command)
+        if self.card is not None:
+            environment.update({CARD_VARIABLE: self.card, "CUDA_VISIBLE_DEVICES": self.card})
+        command = _local_command(manifest.command)
         with self.log.open("wb") as log:
             return ScriptProcesses(command, environment, workers, folder=self.folder.working, log=log)
 
@@ -77,7 +80,7 @@ class HelperNode:
         last_line = text.splitlines()[-1].strip() if text else "no output"
         problem = (errors[-1] if errors else f"exit code {code}, after: {last_line}")[: MAX_ERROR_LENGTH - 170]
         if "No module named" in problem:
-            program = local_command(manifest.command)[0]
+            program = _local_command(manifest.command)[0]
             if is_python(program):
                 return f"{problem}\n  install it on that machine, for {program}"
             return f"{problem}\n  add it to the environment that {program} uses on that machine"
@@ -86,7 +89,7 @@ class HelperNode:
         return problem
 
 
-def local_command(command: Sequence[str]) -> list[str]:
+def _local_command(command: Sequence[str]) -> list[str]:
     """Return a manifest's command with this machine's interpreter."""
     if command[0] == "python":
         return [find_python(), *command[1:]]

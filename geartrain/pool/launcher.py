@@ -8,8 +8,8 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,17 +24,20 @@ from geartrain.elastic.presence import MachineReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
 from geartrain.network.invite import Invite
+from geartrain.pool.cards import card_use_variables, visible_cards
 from geartrain.pool.environment import ALONE_VARIABLE, NEEDS_FIXED_JOB_CODE, RESUME_VARIABLE, script_environment
 from geartrain.pool.files import FileSource
 from geartrain.pool.fixed.job import FixedJob, JobServices
 from geartrain.pool.fixed.messages import FixedKind, FixedOffer, JobMachine
 from geartrain.pool.fixed.supervisor import JobSupervisor
 from geartrain.pool.history import job_name, report_job
+from geartrain.pool.machine_folder import MachineFolder
 from geartrain.pool.messages import ChunkRequest, JobOffer
-from geartrain.pool.processes import ScriptProcesses, default_num_ranks, default_num_workers, find_python
+from geartrain.pool.processes import ScriptProcesses, default_num_ranks, find_python, is_single_script
 from geartrain.pool.seeds import JobSeeds
-from geartrain.pool.server import JobServer
+from geartrain.pool.server import JobServer, pool_folder
 from geartrain.pool.shipment import Shipment
+from geartrain.pool.spare_cards import SpareCards
 from geartrain.pool.speedup import SpeedupMeter
 from geartrain.pool.transfer_bar import TransferBar
 
@@ -66,7 +69,12 @@ class Launcher:
         seeds = JobSeeds.create(self._record_file.read().seed_to_resume(self._request) if resume else None)
         self._manifest = shipment.create_manifest(self._source, seeds)
         self._manifest_content = self._source.add_bytes(self._manifest.encode())
-        self._offer = JobOffer(id=random_id(), manifest=self._manifest_content, name=job_name(self._request.command))
+        self._offer = JobOffer(
+            id=random_id(),
+            manifest=self._manifest_content,
+            name=job_name(self._request.command),
+            is_single_script=is_single_script(self._manifest.command),
+        )
 
         self._is_alone = False
         self._fixed_job: FixedJob | None = None
@@ -197,15 +205,41 @@ class Launcher:
         environment[ALONE_VARIABLE] = str(int(self._request.min_nodes <= 1))
         if self._is_alone:
             end_file.touch()
-        with self._start(command, environment, self._request.num_workers or default_num_workers(command)) as script:
-            next_offer = 0.0
-            while (code := script.poll()) is None:
-                if time.monotonic() >= next_offer:
-                    next_offer = time.monotonic() + _OFFER_SECONDS
-                    await self._renew_offer(self._offer.replace(has_ended=end_file.exists()))
-                await asyncio.sleep(_POLL_SECONDS)
+        async with self._using_spare_cards(folder, end_file) as variables:
+            with self._start(command, environment | variables, self._request.num_workers or 1) as script:
+                next_offer = 0.0
+                while (code := script.poll()) is None:
+                    if time.monotonic() >= next_offer:
+                        next_offer = time.monotonic() + _OFFER_SECONDS
+                        await self._renew_offer(self._offer.replace(has_ended=end_file.exists()))
+                    await asyncio.sleep(_POLL_SECONDS)
         self._read_record()
         return code
+
+    @asynccontextmanager
+    async def _using_spare_cards(self, folder: Path, end_file: Path) -> AsyncIterator[dict[str, str]]:
+        """Yield the variables with which the main script says which cards it leaves to further nodes."""
+        may_add_nodes = self._offer.is_single_script and self._request.num_workers is None and not self._is_alone
+        cards = await asyncio.to_thread(visible_cards) if may_add_nodes else []
+        if len(cards) < 2:
+            yield {}
+            return
+        spare = SpareCards(
+            cards=cards,
+            manifest=self._manifest,
+            source=self._source,
+            stored=MachineFolder(pool_folder() / "machines" / self._invite.machine_name),
+            invite_file=folder / "invite",
+            use_file=folder / "cards",
+            end_file=end_file,
+            on_failure=lambda card, error: self._say_once(f"the node on GPU {card} failed: {self._explain(error)}"),
+        )
+        task = asyncio.create_task(spare.run())
+        try:
+            yield card_use_variables(spare.use_file)
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
 
     async def _run_fixed_job(self, command: list[str], folder: Path) -> int:
         request = self._request
@@ -334,10 +368,11 @@ class Launcher:
         if name in self._failed:
             return
         self._failed.add(name)
-        advice = self._shipment.advise(error)
-        if advice or name not in self._in_job:
-            parts = [*map(str.strip, error.splitlines()), *advice]
-            self._say_once(f"{name} failed, and will try again: {'; '.join(parts)}")
+        if name not in self._in_job or self._shipment.advise(error):
+            self._say_once(f"{name} failed, and will try again: {self._explain(error)}")
+
+    def _explain(self, error: str) -> str:
+        return "; ".join([*map(str.strip, error.splitlines()), *self._shipment.advise(error)])
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:

@@ -1,4 +1,4 @@
-"""`geartrain join`: waits for jobs, and runs a node of each. It does not import PyTorch."""
+"""`geartrain join`: waits for jobs, and runs a node of each on every GPU. It does not import PyTorch."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import shlex
 import signal
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
 
 from filelock import FileLock, Timeout
 from nats.aio.msg import Msg
@@ -24,15 +25,16 @@ from geartrain.elastic.presence import MachineReport, RanksExit, RanksReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import InviteRevokedError, PersistentConnection, subject
 from geartrain.network.invite import Invite
+from geartrain.pool.cards import visible_cards
 from geartrain.pool.description import Describer
 from geartrain.pool.files import FileCache
 from geartrain.pool.fixed.messages import Attempt, RankAssignment
-from geartrain.pool.helper_node import MAX_ERROR_LENGTH, HelperNode, local_command, supervise
+from geartrain.pool.helper_node import MAX_ERROR_LENGTH, HelperNode, supervise
 from geartrain.pool.job_folder import JobFolder
 from geartrain.pool.logs import LogService
 from geartrain.pool.machine_folder import MachineFolder
 from geartrain.pool.messages import FileContent, JobOffer, Manifest
-from geartrain.pool.processes import default_num_ranks, default_num_workers
+from geartrain.pool.processes import default_num_ranks
 from geartrain.pool.server import pool_folder
 
 FIRST_BACKOFF_SECONDS = 5.0
@@ -44,6 +46,19 @@ _PATIENCE_SECONDS = 10.0
 _QUIET_SECONDS = 3.0  # a shorter outage is not mentioned
 _REPLACE_SECONDS = 2.0  # of a launcher's silence, after which another one's job replaces its own
 _ABANDON_SECONDS = 30.0  # of its silence, after which its job is stopped
+
+
+@dataclass
+class _Slot:
+    """The place of one of this machine's nodes. Without a `card`, it is the only one, and sees all GPUs."""
+
+    log: Path
+    card: str | None = None
+    report: MachineReport = field(default_factory=MachineReport)
+
+    @property
+    def label(self) -> str:
+        return "The node" if self.card is None else f"The node on GPU {self.card}"
 
 
 @dataclass
@@ -79,7 +94,7 @@ class Machine:
     """This machine's membership of a pool.
 
     Args:
-        num_workers: The processes of each node. By default, one for each GPU.
+        num_workers: The processes of its one node. By default, each GPU is a node, or a rank of a fixed job.
         say: Shows a line to the user.
         on_accepted: Called when the server accepts the invite for the first time.
     """
@@ -96,7 +111,8 @@ class Machine:
         self._stored = MachineFolder(self._folder)
         self._cache = FileCache(self._stored.cache, self._send_request)
         self._job: _Job | None = None
-        self._report = MachineReport()
+        self._slots = [_Slot(self._stored.log)]
+        self._receiving = asyncio.Lock()
         self._last_error: str | None = None
         self._other_version: str | None = None
         self._last_connected = time.monotonic()
@@ -141,7 +157,7 @@ class Machine:
             raise
         finally:
             await self._stop_job()
-            self._report = MachineReport(has_left=True)
+            self._slots = [_Slot(self._stored.log, report=MachineReport(has_left=True))]
             await self._publish_report()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._connection.flush(), 1.0)
@@ -171,8 +187,11 @@ class Machine:
     async def _publish_report(self) -> None:
         name = self._invite.machine_name
         description = self._describer.describe(self._connection.current, is_idle=self._job is None)
-        report = self._report.replace(
-            description=description, can_launch=self._invite.can_launch, last_error=self._last_error
+        reports = [slot.report for slot in self._slots]
+        error = next((report.error for report in reports if report.error is not None), None)
+        report = next((report for report in reports if report.state not in ("failed", "idle")), reports[0])
+        report = report.replace(
+            description=description, can_launch=self._invite.can_launch, error=error, last_error=self._last_error
         )
         if self._job is not None and self._job.ranks is not None:
             report = report.replace(job_id=self._job.offer.id, ranks=self._job.ranks)
@@ -236,7 +255,7 @@ class Machine:
                 await self._publish_report()
                 await asyncio.wait([job.task], timeout=_REPORT_SECONDS)
         job.task = None
-        self._report = MachineReport()
+        self._slots = [_Slot(self._stored.log)]
 
     async def _send_request(self, payload: bytes) -> None:
         if self._job is not None:
@@ -250,45 +269,57 @@ class Machine:
     # --- running a node -----------------------------------------------------------------------------------------------
 
     async def _help(self, job: _Job) -> None:
-        """Run the job's node until its training has ended. After a failure, wait longer each time."""
+        cards: list[str] = []
+        if job.ranks is None and job.offer.is_single_script and self._num_workers is None:
+            cards = await asyncio.to_thread(visible_cards)
+        if len(cards) > 1:
+            further = [_Slot(self._stored.log_of(card), card) for card in cards[1:]]
+            self._slots = [_Slot(self._stored.log, cards[0]), *further]
+        async with asyncio.TaskGroup() as group:
+            for slot in self._slots:
+                group.create_task(self._keep_node(job, slot))
+
+    async def _keep_node(self, job: _Job, slot: _Slot) -> None:
+        """Run a node until its training has ended. After a failure, wait longer each time."""
         backoff = FIRST_BACKOFF_SECONDS
         while True:
             begin = time.monotonic()
-            problem = await self._try_node(job)
+            problem = await self._try_node(job, slot)
             if problem is None:
-                self._report = MachineReport()
+                slot.report = MachineReport()
                 if job.ranks is None:
                     return
                 continue  # a fixed job may start again
             if time.monotonic() - begin > _MAX_BACKOFF_SECONDS:
                 backoff = FIRST_BACKOFF_SECONDS
-            self._report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
+            slot.report = MachineReport(state="failed", job_id=job.offer.id, error=problem)
             self._last_error = problem
             if FAILS_AUDITS in problem:
-                self._say(f"The node cannot help with this job:\n  {problem}")
+                self._say(f"{slot.label} cannot help with this job:\n  {problem}")
                 return
-            self._say(f"The node failed, and starts again in {format_duration(backoff)}:\n  {problem}")
+            self._say(f"{slot.label} failed, and starts again in {format_duration(backoff)}:\n  {problem}")
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
-    async def _try_node(self, job: _Job) -> str | None:
+    async def _try_node(self, job: _Job, slot: _Slot) -> str | None:
         """Run the node once, in a new folder, and return why it has failed, if it has."""
         with ExitStack() as cleanup:  # not before an error is described, because it frees space
             try:
-                self._report = MachineReport(state="receiving files", job_id=job.offer.id)
+                slot.report = MachineReport(state="receiving files", job_id=job.offer.id)
                 root = cleanup.enter_context(self._stored.open_job())
-                node = HelperNode(JobFolder(root, await self._receive(job)), self._stored.log)
-                await node.unpack(self._cache.copy, self._stored.kept_cache)
-                self._report = MachineReport(state="starting", job_id=job.offer.id)
+                async with self._receiving:  # the nodes share the cache and the disk
+                    node = HelperNode(JobFolder(root, await self._receive(job, slot)), slot.log, slot.card)
+                    await node.unpack(self._cache.copy, self._stored.kept_cache)
+                slot.report = MachineReport(state="starting", job_id=job.offer.id)
                 if job.ranks is None:
                     await self._run_node(job, node)
                 else:
-                    await self._run_ranks(job, node)
+                    await self._run_ranks(job, slot, node)
             except (GeartrainError, OSError) as error:
                 return self._stored.describe_error(error)[:MAX_ERROR_LENGTH]
         return None
 
-    async def _receive(self, job: _Job) -> Manifest:
+    async def _receive(self, job: _Job, slot: _Slot) -> Manifest:
         job.received = job.offer.manifest
         try:
             manifest = Manifest.model_validate_json(await self._cache.read(job.received))
@@ -296,7 +327,8 @@ class Machine:
             raise RunError("the job was refused: {}", error.errors()[0]["msg"]) from None
         missing = self._cache.missing(manifest.files)
         command = redact_secrets(shlex.join(manifest.command), manifest.secret_values)
-        self._say(f"{job.launcher_name} runs: {command}")
+        if slot is self._slots[0]:
+            self._say(f"{job.launcher_name} runs: {command}")
         self._stored.make_room(manifest)
         if missing:
             size = format_size(sum(content.size for content in missing.values()))
@@ -305,26 +337,28 @@ class Machine:
         return manifest
 
     def _note_received(self, fraction: float) -> None:
-        self._report = self._report.replace(received=fraction)
+        for slot in self._slots:
+            if slot.report.state == "receiving files":
+                slot.report = slot.report.replace(received=fraction)
 
     async def _run_node(self, job: _Job, node: HelperNode) -> None:
         manifest = node.folder.manifest
-        workers = self._num_workers or default_num_workers(local_command(manifest.command))
-        script = node.start(workers, invite_file=self._folder / "invite")
+        script = node.start(self._num_workers or 1, invite_file=self._folder / "invite")
         self._say(f"Started. Its output goes to {node.log}")
-        with self._logs.serving(node.log, manifest.environment, job.offer.id):
+        is_first = node.log == self._stored.log
+        with self._logs.serving(node.log, manifest.environment, job.offer.id) if is_first else nullcontext():
             problem = await node.wait(script)
         if problem is not None:
             raise RunError("{}", problem)
 
-    async def _run_ranks(self, job: _Job, node: HelperNode) -> None:
+    async def _run_ranks(self, job: _Job, slot: _Slot, node: HelperNode) -> None:
         """Wait for an attempt of a fixed job, and run this machine's ranks until they or the attempt end."""
         assert job.offer.fixed is not None and job.ranks is not None, "it is a fixed job"
         kind = job.offer.fixed.kind
         manifest = node.folder.manifest
         workers = self._num_workers or default_num_ranks(manifest.command, is_program=kind == "program")
         job.report_ranks(is_ready=True, workers=workers)
-        self._report = MachineReport()
+        slot.report = MachineReport()
         last_exit = job.ranks.last_exit
         while (attempt := job.attempt) is None or (last_exit is not None and last_exit.attempt_id == attempt.id):
             if job.received != job.offer.manifest:
@@ -333,7 +367,7 @@ class Machine:
         job.report_ranks(is_ready=False)
         if attempt is None or job.received != job.offer.manifest:  # an attempt that has begun waits for its ranks
             return
-        self._report = MachineReport(state="training")
+        slot.report = MachineReport(state="training")
         assignment = RankAssignment(kind=kind, attempt=attempt, invite_file=self._folder / "invite")
         try:
             script = node.start(assignment.variables(job.ranks.id), invite_file=None)

@@ -4,6 +4,7 @@ machines/NAME/files/SHA256    the received contents. Those that a job does not u
 machines/NAME/jobs/ID/        the `JobFolder` of one start of a script, which goes when the script has ended
 machines/NAME/cache/          the "~/.cache" of such a folder, on a machine that has none
 machines/NAME/node.log        the output of the last start. `last-output.txt` has the end of the job's, without secrets
+machines/NAME/node-gpuN.log   that of the node on a further card
 """
 
 from __future__ import annotations
@@ -46,9 +47,10 @@ class MachineFolder:
 
     @contextmanager
     def open_job(self) -> Iterator[Path]:
-        """Yield an empty folder, and delete it afterwards."""
+        """Yield an empty folder, and delete it afterwards. Each of the machine's nodes may have one."""
         with self._lock:
-            _remove(self._jobs)  # left by a `join` that was killed
+            if self._lock.lock_counter == 1:
+                _remove(self._jobs)  # left by a `join` that was killed
             for parent in (self.cache, self._jobs):
                 if parent.is_symlink():
                     parent.unlink()
@@ -58,7 +60,11 @@ class MachineFolder:
             try:
                 yield folder
             finally:
-                _remove(self._jobs)
+                _remove(self._jobs if self._lock.lock_counter == 1 else folder)
+
+    def log_of(self, card: str) -> Path:
+        """Return the file for the output of a node that is not the machine's first."""
+        return self.path / f"node-gpu{card.replace('/', '-')}.log"
 
     def make_room(self, manifest: Manifest) -> None:
         """Delete the contents that a job does not use, oldest first, until the limits hold and the job fits.
@@ -101,7 +107,8 @@ class MachineFolder:
         Raises:
             ConfigurationError: If a job is running.
         """
-        paths = (self.cache, self.kept_cache, self._jobs, self.log, self.path / LAST_OUTPUT_FILE)
+        paths = [self.cache, self.kept_cache, self._jobs, self.log, self.path / LAST_OUTPUT_FILE]
+        paths += self.path.glob("node-gpu*.log")
         try:
             with self._lock:
                 for path in paths:

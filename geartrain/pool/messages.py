@@ -81,6 +81,7 @@ class JobOffer(Message):
 
     Attributes:
         name: As in the list of recent jobs.
+        is_single_script: Whether a machine may run the command once for each of its GPUs.
         has_ended: Whether the machines should stop their nodes.
         fixed: None in an elastic job. That may become a fixed one, but not the other way round.
     """
@@ -88,6 +89,7 @@ class JobOffer(Message):
     id: Identifier
     manifest: FileContent
     name: str = Field(default="", max_length=256)
+    is_single_script: bool = False
     has_ended: bool = False
     fixed: FixedOffer | None = None
 

@@ -1,4 +1,4 @@
-"""The processes of a job's command on one machine: one, or one for each GPU."""
+"""The processes of a job's command on one machine: one, or one for each worker."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.elastic.protocol import random_id
+from geartrain.pool.cards import visible_cards
 from geartrain.pool.orphans import run_when_orphaned
 from geartrain.runtime.launch.launcher_env import make_torchrun_env
 
@@ -48,31 +49,19 @@ def find_python() -> str:
     return shutil.which("python") or shutil.which("python3") or sys.executable
 
 
-def default_num_workers(command: Sequence[str]) -> int:
-    """Return the number of NVIDIA GPUs for a Python script, and 1 for a command that starts its own workers."""
+def is_single_script(command: Sequence[str]) -> bool:
+    """Return whether a command runs one Python script, and is not one that may start its own workers."""
     for index, word in enumerate(command):
         if os.path.basename(word) in _LAUNCHERS:
-            return 1
+            return False
         if word.endswith(".py") or (word == "-m" and _LAUNCHERS.isdisjoint(command[index + 1 : index + 2])):
-            return max(_count_gpus(), 1)
-    return 1
+            return True
+    return False
 
 
 def default_num_ranks(command: Sequence[str], *, is_program: bool) -> int:
     """Return the number of a machine's ranks in a fixed job."""
-    return default_num_workers(command) if is_program else max(_count_gpus(), 1)
-
-
-def _count_gpus() -> int:
-    try:
-        listing = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=10, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
-        return 0
-    count = len(re.findall(r"^GPU \d+:", listing, re.MULTILINE))
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is None:
-        return count
-    return min(count, sum(name.strip() not in ("", "-1") for name in visible.split(",")))
+    return 1 if is_program and not is_single_script(command) else max(len(visible_cards()), 1)
 
 
 class ScriptProcesses:

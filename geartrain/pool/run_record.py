@@ -37,7 +37,7 @@ class RunRequest(BaseModel):
     Attributes:
         command: What this machine runs. A first word that ends in .py is run with Python.
         variables: The names of the environment variables to send.
-        num_workers: The processes on this machine. By default, one for each GPU.
+        num_workers: The processes on this machine. By default one, or in a fixed job one for each GPU.
         nodes: Makes it a fixed job on this many machines.
         num_ranks: This machine's processes if the job is a fixed one, in place of `num_workers`.
     """

@@ -9,7 +9,6 @@ import psutil
 import pytest
 
 from benchmarks.common.wan import Wan
-from geartrain.pool.processes import default_num_workers
 from tests.network.test_client import wait_until
 from tests.pool.machines import Machines
 
@@ -181,25 +180,3 @@ def test_train_on_the_pool_reads_its_config_file(tmp_path):
         assert list(tmp_path.glob("laptop-pool/machines/*/files/*"))
         machines.run("laptop", "join", "--clean")
         assert not list(tmp_path.glob("laptop-pool/machines/*/files/*"))
-
-
-@pytest.mark.parametrize(
-    ("command", "visible", "expected"),
-    [
-        ("python train.py", None, 3),
-        ("uv run train.py --launcher torchrun", None, 3),
-        ("python -m project.train", "0,2", 2),
-        ("python train.py", "", 1),
-        ("uv run torchrun --nproc-per-node 3 train.py", None, 1),
-        ("python -m geartrain train --task my.py", None, 1),
-        ("bash train.sh", None, 1),
-    ],
-)
-def test_script_gets_one_worker_per_gpu(tmp_path, monkeypatch, command, visible, expected):
-    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\nfor i in 0 1 2; do echo GPU $i: A100; echo '  MIG 1g'; done")
-    (tmp_path / "nvidia-smi").chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    if visible is not None:
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert default_num_workers(command.split()) == expected

@@ -21,7 +21,10 @@ _WARNING = "Its launchers and its server can run any code on this machine, as yo
 
 WorkersFlag = Annotated[
     int | None,
-    typer.Option(metavar="N", help="How many copies of a script run on this machine. Default: one per NVIDIA GPU."),
+    typer.Option(
+        metavar="N",
+        help="Make this machine one node with N copies of a script. Default: a node for each free NVIDIA GPU.",
+    ),
 ]
 
 

@@ -3,6 +3,7 @@
 When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged`.
 In a program written for torchrun, `init_process_group` is redirected to `geartrain.pool.programs.rank` instead.
 When `random`, NumPy or PyTorch is imported, its global generator is seeded; see `geartrain.pool.seeds`.
+On a machine with several GPUs, a node is kept on its own one; see `geartrain.pool.cards`.
 Nothing else is imported before a method is called. The interpreter may be an old one, without geartrain.
 An import never fails here: if a release lacks one of the methods, the other handlers refuse to train with it.
 """
@@ -86,6 +87,33 @@ def _note_start() -> None:
     os.environ.setdefault("GEARTRAIN_PROGRAM_START", f"{time.time_ns()}:{os.getcwd()}")
 
 
+def _keep_card(card: str) -> None:
+    """A script that picks a GPU would otherwise put all nodes of a machine on that one."""
+    name = "CUDA_VISIBLE_DEVICES"
+    variables: Any = type(os.environ)
+    set_variable = variables.__setitem__
+
+    def set_except_card(environment: Any, key: Any, value: Any) -> None:
+        set_variable(environment, key, card if key == name and value not in ("", "-1") else value)
+
+    variables.__setitem__ = set_except_card
+    os.environ[name] = os.environ.get(name, card)  # a shell script may have picked one
+
+
+def _report_cards_at_first_step(optimizers: Any) -> None:
+    import contextlib
+
+    pending = [True]
+
+    def report(*_: Any) -> None:
+        if pending:
+            pending.clear()
+            with contextlib.suppress(Exception):  # the other cards then stay unused
+                importlib.import_module("geartrain.pool.cards").write_card_use()
+
+    optimizers.register_optimizer_step_post_hook(report)
+
+
 def _handler(path: str) -> Any:
     module_name, _, name = f"{_PROGRAM_HANDLERS if _IS_PROGRAM else _HANDLERS}.{path}".rpartition(".")
     try:
@@ -119,6 +147,8 @@ def _patch(module: Any) -> None:
     if module.__name__ == _OPTIMIZER_MODULE:
         check = "check_optimizer_step" if _IS_PROGRAM else "plain_loops.check_optimizer_step"
         module.register_optimizer_step_pre_hook(lambda *_: _handler(check)())
+        if "GEARTRAIN_CARD_USE" in os.environ:
+            _report_cards_at_first_step(module)
         return
     if module.__name__ == _GROUP_MODULE:
         _redirect(module, "init_process_group", "init_process_group")
@@ -169,6 +199,8 @@ if __name__ == "sitecustomize":
     is_other_node = os.environ.get("GEARTRAIN_JOIN") and os.environ.get("GEARTRAIN_MAIN") != "1"
     if is_other_node or (_IS_PROGRAM and os.environ.get("GROUP_RANK", "0") != "0"):
         os.environ["WANDB_MODE"] = "disabled"  # scripts start their tracker first, and this machine has no key
+    if "GEARTRAIN_CARD" in os.environ:
+        _keep_card(os.environ["GEARTRAIN_CARD"])
     if _IS_PROGRAM:  # its ranks get no common seed, with which they would all draw the same batches
         _note_start()
     else:

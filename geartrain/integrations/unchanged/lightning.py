@@ -79,7 +79,7 @@ def _restore_best_checkpoints(callback: Any, state: dict[str, Any]) -> None:
 
 
 def _end_extra_workers(num_devices: int) -> None:
-    """A worker is started for each GPU, but the script may ask for fewer. More would change its batch size."""
+    """The script may ask for fewer workers than the pool has started. More would change its batch size."""
     num_workers = os.environ.get("WORLD_SIZE", "1")
     if int(num_workers) <= num_devices or os.environ.get("LOCAL_WORLD_SIZE") != num_workers:
         return
