@@ -12,8 +12,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
+from benchmarks.common.loopback_nodes import run_as_nodes
 from benchmarks.common.results import Header, Outputs
-from geartrain.pool.loopback_nodes import run_as_nodes
 
 STRATEGIES = ("async_sgd", "apam", "adpsgd", "pc_asgd", "dpsgd_hybrid", "ddp")
 LOCAL_BATCH = 16

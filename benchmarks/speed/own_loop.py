@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 import geartrain as gt
+from benchmarks.common.loopback_nodes import run_as_nodes
 from benchmarks.common.results import Header, Outputs
-from geartrain.pool.loopback_nodes import run_as_nodes
 
 
 @dataclass(frozen=True, kw_only=True)

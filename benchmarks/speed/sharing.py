@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
+from benchmarks.common.loopback_nodes import run_as_nodes
 from benchmarks.common.results import Header, Outputs
-from geartrain.pool.loopback_nodes import run_as_nodes
 
 BATCH = 64
 STRATEGIES = ("ddp", "diloco:period=20")

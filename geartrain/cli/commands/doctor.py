@@ -38,7 +38,7 @@ _EXIT_CODES = {"passed": 0, "failed": 1, "not checked": 3}
 def doctor(
     context: typer.Context,
     train: Annotated[
-        bool, typer.Option("--train", help="Instead, test the device, the codecs and the strategies (2 min).")
+        bool, typer.Option("--train", help="Instead, test the device, `run` and the strategies (3 min).")
     ] = False,
     workers: Annotated[
         int | None,
@@ -76,7 +76,7 @@ def doctor(
 
         def command() -> SelfTestReport:
             if current_launch().rank == 0:
-                print_notes("Training with each family of strategies; --verbose shows the progress.")
+                print_notes("Training on two local nodes, and with each family; --verbose shows the progress.")
             return geartrain.self_test(workers=workers, device=device, join=join, out=out)
 
         def show(result: SelfTestReport) -> int:

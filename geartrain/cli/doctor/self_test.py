@@ -1,11 +1,9 @@
 """Implements `geartrain.self_test`, which checks on the user's machines that training computes the right model.
 
-After the checks in `node_checks.py`, it trains with each family of strategies.
+After the checks in `node_checks.py` and `run_trials.py`, it trains with each family of strategies.
 
 Each family is represented by one member, with options under which it must equal a plain loop. It trains
-half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
-family "elastic", two nodes on this machine train the first half, and one of them then loses its checkpoint and gets
-the state from the other.
+half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ import os
 import pkgutil
 import platform
 import re
-import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -31,6 +28,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.cli.doctor.node_checks import NodeCheck, Outcome, check_codecs, check_device, check_link, run_check
+from geartrain.cli.doctor.run_trials import TRIALS, Trial
 from geartrain.common.errors import ConfigurationError, GeartrainError, PreemptedError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
@@ -43,9 +41,6 @@ from geartrain.core.task.definition import Task
 from geartrain.core.trace.run_files import pretty_json, software_versions, to_jsonable
 from geartrain.elastic.join import JOIN_VARIABLE
 from geartrain.network.invite import Invite, split_address
-from geartrain.pool.loopback_nodes import run_as_nodes
-from geartrain.pool.nats_program import find_nats_server
-from geartrain.pool.server import serve
 from geartrain.runtime.launch.child_processes import temporary_environ
 from geartrain.runtime.launch.launch import current_launch, join_launch
 from geartrain.simulator.cluster import Cluster
@@ -82,7 +77,6 @@ _CORE_FAMILIES = {
     "local": "local_sgd:period=1",
     "decentralized": "dpsgd:graph=uniform,order=adapt_then_combine",
     "servers": "parameter_server",
-    "elastic": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
 
@@ -140,8 +134,8 @@ class SelfTestReport(Result):
     """The results of `geartrain doctor --train`, without credentials, the server's address or the user's home folder.
 
     Attributes:
-        checks: Those of the device, the codecs and the link. Under a launcher, each is the first failure of any
-            process, or else the result of the first process.
+        checks: Those of the device, the codecs, the link, and a script under `geartrain run` with a second node. Under
+            a launcher, each is the first failure of any process, or else the result of the first process.
         setup: The launcher, the devices, the versions and the environment variables of NCCL and gloo.
         prediction_basis: What the predictions assume, or why there are none.
         file: The JSON file to attach to a bug report.
@@ -165,7 +159,7 @@ class SelfTestReport(Result):
         return "not checked" if "not checked" in outcomes else "passed"
 
     def _headline(self) -> str:
-        total = sum(family.outcome != "skipped" for family in self.families)
+        total = len(self.families)
         count = sum(family.outcome == self.outcome for family in self.families)
         where = f"{self.workers} {'CPU worker' if self.device == 'cpu' else 'GPU'}{'' if self.workers == 1 else 's'}"
         failed = [f"the {check.name}" for check in self.checks if check.outcome == "failed"]
@@ -177,7 +171,9 @@ class SelfTestReport(Result):
             return f"Failed: {count} of {total} families of strategies did not train correctly on {where}."
         if self.outcome == "not checked":
             return f"Not checked: {count} of {total} families did not run on {where}; {total - count} passed."
-        return f"Passed: {total} families of strategies match a plain loop on {where}."
+        has_run = any(check.name in TRIALS and check.outcome == "passed" for check in self.checks)
+        script = "a script on two nodes, and " if has_run else ""
+        return f"Passed: {script}{total} families of strategies on {where} match a plain loop."
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the verdict, the checks, a row for each family, and the reasons for those that did not pass."""
@@ -189,7 +185,7 @@ class SelfTestReport(Result):
         ]
         yield Paragraph(", ".join([*software, self.setup["platform"]]), label="System")
         for check in self.checks:
-            yield Paragraph(f"{check.outcome}: {check.summary}", label=check.name.capitalize())
+            yield Paragraph(f"{check.outcome}: {check.summary}", label=check.name[0].upper() + check.name[1:])
         yield Paragraph("")
         table = Table("family", "strategy", "outcome", "weight error", "step", "predicted")
         for family in self.families:
@@ -227,7 +223,7 @@ class SelfTestReport(Result):
 def self_test(
     *, workers: int | None = None, device: str | None = None, join: str | Path | None = None, out: str | Path = "."
 ) -> SelfTestReport:
-    """Check the device and the codecs, and compare each family of strategies with a plain PyTorch loop.
+    """Check the device, and compare a script on two nodes, and each family of strategies, with a plain PyTorch loop.
 
     This is `geartrain doctor --train`. Under a launcher, call it in every process.
 
@@ -297,10 +293,13 @@ def _run_self_test(
     checks = {"device": partial(check_device, own_device), "codecs": partial(check_codecs, own_device)}
     if invite is not None:
         checks["link"] = partial(check_link, invite)
-    for name in ("device", "codecs", "link"):
+    for name in ("device", "codecs", "link", *TRIALS):
         save()
         if name in checks:
             check = run_check(name, checks[name])
+        elif name in TRIALS:
+            logger.info("Testing the %s", name)
+            check = launch.on_rank_zero(partial(_check_trial, name, TRIALS[name], device))
         else:
             check = NodeCheck(name=name, outcome="skipped", summary="this needs the invite of an elastic job")
         check = replace(check, summary=redact(check.summary), details=redact(check.details))
@@ -316,6 +315,12 @@ def _run_self_test(
         if launch.is_broken:
             break
     return save()
+
+
+def _check_trial(name: str, trial: Trial, device: str) -> NodeCheck:
+    if (obstacle := trial.find_obstacle()) is not None:
+        return NodeCheck(name=name, outcome="skipped", summary=obstacle)
+    return run_check(name, partial(trial.run, device))
 
 
 def _own_device(device_type: str) -> torch.device:
@@ -393,15 +398,14 @@ class _FamilyTester:
             blocks = [_Block(128 * degree) for _ in range(max(2, degree))]
             return nn.Sequential(nn.Embedding(_VOCAB_SIZE, _HIDDEN_SIZE), *blocks, nn.Linear(_HIDDEN_SIZE, _VOCAB_SIZE))
 
-        self._make_task = partial(
-            Task,
+        self._task = Task(
             model=build_model,
             train_data=_dataset(tokens),
+            loss=_loss,
             optimizer=_make_optimizer,
             shuffle=False,
             name="self-test",
         )
-        self._task = self._make_task(loss=_loss)
         self._plain_loop = self._train_plain_loop(tokens)
         self._cluster: Cluster | None = None
         self._compute: ComputeModel | None = None
@@ -441,8 +445,6 @@ class _FamilyTester:
 
     def test(self, family: str, strategy: str, folder: Path) -> FamilyResult:
         result = FamilyResult(family=family, strategy=strategy, outcome="not checked")
-        if family == "elastic":
-            return current_launch().on_rank_zero(lambda: self._test_elastic(result, folder))
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
         phase = "training"
@@ -458,27 +460,6 @@ class _FamilyTester:
         except Exception as error:
             return replace(result, outcome="failed", reason=f"{phase} failed: {error}", details=traceback.format_exc())
         return replace(result, step_time=resumed.timing.step_time, predicted_step_time=self._predict(strategy))
-
-    def _test_elastic(self, result: FamilyResult, folder: Path) -> FamilyResult:
-        try:
-            find_nats_server()
-        except ConfigurationError:
-            return replace(
-                result, outcome="skipped", reason="this needs nats-server, which `geartrain invite` downloads"
-            )
-        try:
-            with tempfile.TemporaryDirectory() as job, serve("127.0.0.1:0", job, min_nodes=2) as server:
-                node = _LoopbackNode(
-                    self._make_task, result.strategy, self._batch, self._device, server.invite_path, folder
-                )
-                outcomes = run_as_nodes([node.train_and_resume, node.train_and_join_again])
-        except Exception as error:
-            return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
-        errors = torch.tensor([self._plain_loop.weight_error(torch.tensor(outcome.weights)) for outcome in outcomes])
-        result = replace(result, weight_error=errors.max().item(), step_time=outcomes[0].step_time)
-        if not errors.max() <= _TOLERANCE:
-            return replace(result, outcome="failed", reason="a node's model has other weights than the plain loop's")
-        return replace(result, outcome="passed")
 
     def _num_workers_for(self, strategy: str) -> int:
         if current_launch().is_launched:  # a server takes one of its processes
@@ -538,50 +519,6 @@ class _FamilyTester:
         except GeartrainError as error:
             logger.info("No prediction for %s: %s", strategy, error)
             return None
-
-
-@dataclass(frozen=True)
-class _NodeOutcome:
-    weights: list[float]
-    step_time: float | None
-
-
-@dataclass(frozen=True)
-class _LoopbackNode:
-    """The programs of the two nodes of the family "elastic"."""
-
-    make_task: Callable[..., Task]
-    strategy: str
-    batch: int
-    device: str
-    invite: Path
-    folder: Path
-
-    def train_and_resume(self) -> _NodeOutcome:
-        self._train(_RESUME_STEP, "main", is_main=True)
-        return self._train(STEPS, "main", is_main=True)
-
-    def train_and_join_again(self) -> _NodeOutcome:
-        self._train(_RESUME_STEP, "other", is_main=False)
-        return self._train(STEPS, "blank", is_main=False)
-
-    def _train(self, steps: int, name: str, *, is_main: bool) -> _NodeOutcome:
-        result = train(
-            self.make_task(loss=_loss),
-            strategy=self.strategy,
-            steps=steps,
-            workers=1,
-            batch=self.batch,
-            device=self.device,
-            join=self.invite,
-            main=is_main,
-            out=self.folder / name,
-            resume=True,
-            evaluate=False,
-            timeout=_TIMEOUT,
-            progress=False,
-        )
-        return _NodeOutcome(_flat_weights(result.model).tolist(), result.timing.step_time)
 
 
 def _dataset(tokens: Tensor) -> TensorDataset:

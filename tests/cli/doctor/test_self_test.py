@@ -4,7 +4,6 @@ import importlib
 import json
 from dataclasses import replace
 
-import psutil
 import pytest
 import torch
 
@@ -14,9 +13,14 @@ from geartrain.comm.codecs.blockwise import BlockwiseInt
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.fake_cuda.processes import launch_with_fake_gpus
-from tests.job_server import require_nats_server
 
 self_test = importlib.import_module("geartrain.cli.doctor.self_test")
+
+
+@pytest.fixture(autouse=True)
+def no_trials(monkeypatch):
+    """`test_run_trials.py` has those."""
+    monkeypatch.setattr(self_test, "TRIALS", {})
 
 
 def run_self_test(monkeypatch, tmp_path, strategy="ddp", change=lambda options: None, workers=2, join=None):
@@ -163,29 +167,6 @@ def test_real_processes_pass(monkeypatch, tmp_path):
     report = gt.self_test(out=tmp_path)
     (family,) = report.families
     assert report.outcome == "passed" and family.step_time > 0 and family.predicted_step_time > 0
-
-
-@pytest.mark.extended
-def test_elastic_is_skipped_without_a_server(monkeypatch, tmp_path):
-    keep_families(monkeypatch, "elastic")
-    monkeypatch.setattr("shutil.which", lambda name, **options: None)
-    report = gt.self_test(device="cpu", out=tmp_path)
-    assert (report.outcome, report.families[0].outcome) == ("passed", "skipped")
-    assert "nats-server" in report.families[0].reason
-
-
-@pytest.mark.multi
-@pytest.mark.slow
-def test_elastic_passes_and_leaves_nothing(monkeypatch, tmp_path):
-    require_nats_server()
-    keep_families(monkeypatch, "elastic")
-    process = psutil.Process()
-    earlier_children = set(process.children(recursive=True))
-    report = gt.self_test(device="cpu", out=tmp_path)
-    assert report.families[0].outcome == "passed", report.families[0]
-    assert list(tmp_path.iterdir()) == [report.file]
-    left = set(process.children(recursive=True)) - earlier_children
-    assert [child for child in left if "resource_tracker" not in " ".join(child.cmdline())] == []
 
 
 @pytest.mark.multi
