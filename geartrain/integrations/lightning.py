@@ -12,7 +12,6 @@ from typing import Any
 
 from lightning.fabric.utilities import seed
 from lightning.pytorch.callbacks import BaseFinetuning, Checkpoint, EarlyStopping, Timer
-from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer import call
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
@@ -32,6 +31,7 @@ from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.lightning_fabric import GeartrainFabricStrategy
 from geartrain.integrations.lightning_logs import JobLogs
+from geartrain.integrations.lightning_mps import MpsCapableStrategy
 from geartrain.integrations.lightning_shared import BackwardSyncControl, StartMethod, strategy_state_folder
 from geartrain.integrations.loop_adapter import (
     EMBEDDED_STATE_KEY,
@@ -55,7 +55,7 @@ _PRIVATE_ATTRIBUTES = (
 """What an elastic job uses of the `Trainer`. Setting one that a release lacks would have no effect."""
 
 
-class GeartrainStrategy(DDPStrategy):
+class GeartrainStrategy(MpsCapableStrategy):
     """A Lightning `DDPStrategy` that uses a geartrain strategy instead of DDP's all-reduce.
 
     Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient

@@ -14,6 +14,7 @@ _PACKAGES = {
     "lightning.pytorch": "pytorch_lightning",
     "lightning.fabric": "lightning_fabric",
     "geartrain.integrations.lightning_fabric": __name__,
+    "geartrain.integrations.lightning_mps": __name__,
 }
 
 
@@ -25,5 +26,5 @@ def _import(name: str, *args: Any) -> Any:
 
 
 globals()["__builtins__"] = {**vars(builtins), "__import__": _import}
-for _file in ("lightning_fabric.py", "lightning.py"):
+for _file in ("lightning_fabric.py", "lightning_mps.py", "lightning.py"):
     exec(SourceFileLoader(__name__, str(Path(__file__).with_name(_file))).get_code(__name__) or "", globals())
