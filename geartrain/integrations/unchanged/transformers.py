@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.attach.alone import continue_alone, refuse_sharing
-from geartrain.attach.pool_script import has_open_job, is_left_alone
+from geartrain.attach.pool_script import has_open_job, is_left_alone, is_started_by_join
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import UnsupportedReleaseError, explain_missing_names, require_names
 from geartrain.integrations.unchanged.trainings import note_checkpoint, script_training
@@ -71,11 +71,22 @@ def run_trainer(train: Callable[..., Any], trainer: Any, *args: Any, **options: 
             return train(trainer, *args, **options)
     from transformers.trainer_utils import get_last_checkpoint
 
+    from geartrain.integrations.unchanged.trainer_checkpoints import whole_checkpoint
+
     call = inspect.signature(train).bind(trainer, *args, **options)
     with script_training(is_first_process=trainer.args.local_process_index == 0) as training:
         folder = trainer.args.output_dir
-        checkpoint = training.find_checkpoint(lambda: get_last_checkpoint(folder) if os.path.isdir(folder) else None)
+
+        def find_last() -> str | None:
+            return get_last_checkpoint(folder) if os.path.isdir(folder) else None
+
+        checkpoint = training.find_checkpoint(find_last)
+        requested = call.arguments.get("resume_from_checkpoint")
+        own = find_last() if requested is True else requested
+        if checkpoint is None and own and not is_started_by_join():
+            call.arguments["resume_from_checkpoint"] = whole_checkpoint(str(own), may_be_earlier=requested is True)
         if checkpoint is not None:
+            checkpoint = whole_checkpoint(checkpoint, may_be_earlier=checkpoint != resume_setting())
             call.arguments["resume_from_checkpoint"] = checkpoint
             _restore_callbacks(trainer.callback_handler.callbacks, Path(checkpoint))
             if any(map(_has_stopped_early, trainer.callback_handler.callbacks)):
