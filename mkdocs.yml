@@ -52,6 +52,7 @@ nav:
       - train/elastic.md
       - train/own-loop.md
       - trainers/transformers.md
+      - trainers/accelerate.md
       - trainers/lightning.md
       - train/auto.md
       - train/same-model.md

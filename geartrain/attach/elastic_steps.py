@@ -94,6 +94,10 @@ class ElasticSteps:
         """Let the nodes wait for the main node's evaluations. Call before the first step."""
         self._main_script.set_evaluation(evaluation)
 
+    def set_epoch_state(self, state: Any) -> None:
+        """Give the other nodes the main node's `state` before each epoch."""
+        self._main_script.epoch_state = state
+
     def save_after_leaving(self, save: Callable[[], None]) -> None:
         """On the main node, call `save` when `finish` is about to raise."""
         self._save_after_leaving = save

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from accelerate.utils import send_to_device
@@ -15,12 +15,14 @@ def iterate_as_prepared(
     """Like the loader `prepared`, move the batches to the device and end the accumulation with the epoch.
 
     Args:
+        prepared: With a true attribute `counts_batches`, the loop gets all passes of each step.
         batches: Each with whether it is the last of the epoch.
     """
     device = prepared.device if hasattr(prepared, "device") else prepared.state.device
     prepared.begin()
     try:
-        with _follow_step_ends(prepared.gradient_state, num_microbatches, ends_step):
+        follow = _follow_step_ends(prepared.gradient_state, num_microbatches, ends_step)
+        with nullcontext() if getattr(prepared, "counts_batches", False) else follow:
             for batch, ends_epoch in batches:
                 prepared.end_of_dataloader = ends_epoch
                 yield batch if device is None else send_to_device(batch, device)

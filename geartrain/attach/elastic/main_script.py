@@ -32,12 +32,14 @@ class MainScript:
 
     Attributes:
         settings: This script's own; see `JobSpec`.
+        epoch_state: What only the main node's script computes for a new epoch. Its state is a small JSON value.
     """
 
     def __init__(self, node: ElasticNode, progress: Progress) -> None:
         self._node = node
         self._progress = progress
         self.settings: dict[str, Any] = {}
+        self.epoch_state: Any = None
 
     def share_setting(self, name: str, value: Any) -> None:
         """See `StepProvider`."""
@@ -66,9 +68,12 @@ class MainScript:
             return
         decision = self._decide(is_stopping=is_stopping) if self._node.is_main else None
         progress.dispatcher.apply_last_mean()  # as the main node has for its evaluation
-        decisions = self._node.all_gather(decision)
+        state = self.epoch_state.state_dict() if self.epoch_state is not None and self._node.is_main else None
+        decisions = self._node.all_gather([decision, state])
         if decisions is not None:
-            decision = decisions[0]
+            decision, state = decisions[0]
+        if self.epoch_state is not None and state is not None:
+            self.epoch_state.load_state_dict(state)
         if decision == _STOP:
             progress.stop()
             return

@@ -23,6 +23,7 @@ _PROGRAM_HANDLERS = "geartrain.pool.programs.rank"
 
 _LIGHTNING_METHODS = {"fit": "lightning.fit_with_lightning", "save_checkpoint": "lightning.save_with_lightning"}
 _TRAINER_METHODS = {
+    "accelerate.accelerator": {"__init__": "accelerate.create_accelerator"},
     "transformers.trainer": {
         "__init__": "transformers.create_trainer",
         "train": "transformers.run_trainer",
@@ -31,7 +32,7 @@ _TRAINER_METHODS = {
     "lightning.pytorch.trainer.trainer": _LIGHTNING_METHODS,
     "pytorch_lightning.trainer.trainer": _LIGHTNING_METHODS,
 }
-"""For each module, the methods of its class `Trainer` and their handlers."""
+"""For each module, the methods of its class `Trainer` or `Accelerator`, and their handlers."""
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 _GROUP_MODULE = "torch.distributed.distributed_c10d"
@@ -153,7 +154,7 @@ def _patch(module: Any) -> None:
     if module.__name__ == _GROUP_MODULE:
         _redirect(module, "init_process_group", "init_process_group")
         return
-    trainer = getattr(module, "Trainer", None)
+    trainer = getattr(module, "Trainer", None) or getattr(module, "Accelerator", None)
     for method, handler in _TRAINER_METHODS[module.__name__].items():
         if isinstance(trainer, type) and hasattr(trainer, method):
             _redirect(trainer, method, handler)

@@ -1,0 +1,209 @@
+"""An Accelerate loop as a node of the job, from the position at which its first steps have left it.
+
+On the main node, each pass over the loader is an epoch, as always. Another node gets all its steps in one pass, so it
+never evaluates or saves, and needs no epochs that it has missed. Before each epoch, it gets the main loop's numbers.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import threading
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.attach.attach import attach
+from geartrain.attach.job import AttachedJob
+from geartrain.attach.pool_script import is_started_by_join
+from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
+from geartrain.core.optim.optimizer_wrapper import innermost_optimizer, num_optimizer_steps
+from geartrain.integrations.accelerate.first_steps import LoaderPass, ObservedLoop
+from geartrain.integrations.accelerate.logs import LoggedValues
+from geartrain.integrations.accelerate.loop_frame import LoopNumbers
+
+
+class SharedLoop:
+    """Attaches the loop, and gives it the job's batches.
+
+    Args:
+        start: The pass that the job continues.
+        num_steps: Those that this process has taken.
+
+    Attributes:
+        has_batch: Whether the loop has one of the job's batches.
+    """
+
+    def __init__(self, loop: ObservedLoop, start: LoaderPass, logs: LoggedValues, num_steps: int) -> None:
+        if isinstance(start.order, Exception):
+            raise start.order
+        self.loop = loop
+        self.has_batch = False
+        self._logs = logs
+        self._has_hidden_step = False
+        self._has_trained_in_pass = False  # otherwise it may only have looked at a batch
+        self._num_passes = 0  # of the open step
+        self._numbers = LoopNumbers(loop.code, is_main=not is_started_by_join())
+        self._job: AttachedJob = attach(
+            loop.model,
+            loop.optimizer,
+            schedulers=loop.schedulers,
+            scaler=loop.accelerator.scaler,
+            state=[self._numbers],
+            num_microbatches=loop.num_microbatches,
+            checkpoint_every=0,  # the job could not move the script to its epoch
+        )
+        try:
+            self._loader = self._job.shard(loop.loader)
+            self._move_to(start, start.order, num_optimizer_steps(innermost_optimizer(loop.optimizer)) or num_steps)
+        except BaseException:
+            self._job.close()
+            raise
+        self._all_batches = self._batches_of_all_epochs()
+        logs.connect(self._job)
+        if self._job.elastic is not None:
+            self._job.elastic.set_epoch_state(self._numbers)
+        # `atexit` would be too late: Python has then stopped the thread pools that the last round needs.
+        threading._register_atexit(self._end_with_script, os.getpid())  # type: ignore[attr-defined]
+
+    def _move_to(self, start: LoaderPass, order: list[Tensor], step: int) -> None:
+        loop = self.loop
+        progress = self._job.driver.progress
+        index = start.index // loop.num_microbatches
+        step = max(step, index)
+        plain = loop.loader.base_dataloader
+        if plain.persistent_workers:
+            stop_persistent_workers(plain)
+            plain._iterator = None
+            if step > index and start.starts_workers:  # the job draws their seed only in its first epoch
+                order = _after_seed_of_workers(order, 0 if plain.generator is None else 1)
+        progress.move_to(step)
+        progress.position.move_to(start.epoch, index)
+        progress.position.settle_order(order, step)
+        progress.asks_for_step_ends = not loop.counts_batches
+        loop.loader.counts_batches = loop.counts_batches
+
+    @property
+    def step(self) -> int:
+        """See `AttachedJob.step`."""
+        return self._job.step
+
+    @property
+    def is_in_body(self) -> bool:
+        """Whether the script is in the middle of a pass in which it trains."""
+        return self.has_batch and self._has_trained_in_pass
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the current iteration is no step of the training."""
+        return self._job.driver.dispatcher.shield.is_void
+
+    # --- batches ---
+
+    def batches(self) -> Iterator[Any]:
+        """Yield those of one pass over the loader."""
+        self._has_trained_in_pass = False
+        has_left = False
+        try:
+            for batch in self._epoch() if self._job.is_main else self._all_batches:
+                self.has_batch = True
+                yield batch
+                self._end_iteration()
+        except GeneratorExit:
+            has_left = True
+        finally:
+            self._end_iteration()
+            self.update_weights()  # after a `break`, the script may save them
+        progress = self._job.driver.progress
+        if has_left and progress.is_step_taken and not self._job.is_main:
+            self._wait_after_break()
+        elif progress.has_ended and not has_left:  # this exits on other nodes, and after SIGTERM
+            self._job.finish()
+
+    def _epoch(self) -> Iterator[Any]:
+        yield from self._loader
+        self.loop.loader.iteration = self._job.driver.progress.position.epoch
+
+    def _batches_of_all_epochs(self) -> Generator[Any, None, None]:
+        while not self._job.driver.progress.has_ended:
+            yield from self._loader
+
+    def _wait_after_break(self) -> None:
+        """The main node's script has reached the same `break`. Exit here, unless it begins another epoch."""
+        self._all_batches.close()
+        rest = self._batches_of_all_epochs()
+        first = list(itertools.islice(rest, 1))
+        if not first:
+            self._job.finish()
+        numbers = self._numbers.state_dict()
+
+        def resume() -> Generator[Any, None, None]:
+            self._numbers.load_state_dict(numbers)  # the script's loop over the epochs may be behind
+            yield from first
+            yield from rest
+
+        self._all_batches = resume()
+
+    def _end_iteration(self) -> None:
+        self.has_batch = False
+        if self._has_hidden_step:
+            self._has_hidden_step = False
+            self.loop.accelerator.sync_gradients = True
+
+    # --- the loop's body ---
+
+    def before_backward(self, loss: Tensor, caller: FrameType) -> bool:
+        """Report the loss, and return whether its backward pass is the last of a step."""
+        loop = self.loop
+        self._has_trained_in_pass = True
+        self._num_passes += 1
+        if loop.counts_batches:
+            ends_step = self._num_passes == loop.num_microbatches or loop.loader.end_of_dataloader
+        else:
+            ends_step = loop.accelerator.sync_gradients
+        if ends_step:
+            self._num_passes = 0
+        with self._job.driver.dispatcher.shield:
+            self._logs.add_pass(loss, caller, ends_step=ends_step)
+        return bool(ends_step)
+
+    def after_last_backward(self) -> None:
+        """In a void iteration, tell the script that it has no step to take, to count, to average or to log."""
+        accelerator = self.loop.accelerator
+        accelerator.step = 0  # `save_state` keeps this count of batches, which must end with the step
+        if self.is_void:
+            self._has_hidden_step = True
+            accelerator.sync_gradients = False
+        else:
+            self._logs.end_step()
+
+    def update_weights(self) -> None:
+        """With look-ahead, apply the gradients that are still on their way. Call between two steps."""
+        dispatcher = self._job.driver.dispatcher
+        if self._job.is_main and not (dispatcher.is_in_step or dispatcher.shield.is_down):
+            with dispatcher.shield:
+                dispatcher.apply_last_mean()
+
+    # --- the end ---
+
+    def finish(self) -> None:
+        """End the job. Another node exits."""
+        self._job.finish()
+
+    def _end_with_script(self, process: int) -> None:
+        # A loader's processes inherit this handler. After an error, the job closes itself and reports it.
+        if os.getpid() == process and not hasattr(sys, "last_value"):
+            with suppress(SystemExit):
+                self._job.finish()
+
+
+def _after_seed_of_workers(order: list[Tensor], index: int) -> list[Tensor]:
+    generator = torch.Generator()
+    generator.set_state(order[index])
+    torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+    return [*order[:index], generator.get_state(), *order[index + 1 :]]
