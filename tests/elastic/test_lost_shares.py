@@ -163,6 +163,27 @@ def test_the_main_node_computes_a_share_that_is_lost_rejected_or_skipped(fault, 
     check("plain", strategy, [Fault(fault, step)])
 
 
+def test_a_share_stays_owed_if_the_script_leaves_its_epoch_before_it_has_trained_on_it(monkeypatch):
+    steps = []
+
+    def batches_until_void(job, kind):
+        loader = job.shard(DataLoader(range(SIZE), BATCH))
+        for epoch in job.epochs(EPOCHS):
+            for rows in loader:
+                shield = job.driver.dispatcher.shield
+                if epoch == 0 and shield.is_void and not shield.is_extra:
+                    steps.append(job.step)
+                    break
+                yield epoch, rows, True
+
+    monkeypatch.setitem(globals(), "batches_of", batches_until_void)
+    result, record = run_job("plain", LOOK_AHEAD, [Fault("kill", 4)])
+    trained = result["counts"].sum(0)  # the loop counts that share in its next epoch
+    assert record.dropped_samples == 0
+    [step] = steps
+    torch.testing.assert_close(trained, 1 + (torch.arange(SIZE) < step * BATCH).double())
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(25))
 def test_each_sample_is_trained_once_per_epoch_after_random_faults(seed):

@@ -10,6 +10,7 @@ So no pass is larger than usual, and the other nodes need not know.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeVar
@@ -91,34 +92,44 @@ class OwedShares(LoopObserver):
         while self._owed:
             lost = self._owed.pop(0)
             work, item = load(lost)
-            self._computed.append(_Computed(lost, work.num_samples))
-            iteration = self._begin_iteration(sum(microbatch.weight for microbatch in work.microbatches))
-            try:
-                yield item
-            finally:
-                iteration.settle()
+            yield from self._run_iteration(_Computed(lost, work.num_samples), work, item)
 
-    def _begin_iteration(self, weight: float) -> VoidIteration:
-        """Take each gradient away as soon as it exists, before the loop can clip it."""
+    def _run_iteration(self, share: _Computed, work: StepWork, item: _Item) -> Iterator[_Item]:
+        """If the script leaves its loop before it has run all passes, the share stays owed for the next one."""
+        weight = sum(microbatch.weight for microbatch in work.microbatches)
         factor = weight / self._progress.dispatcher.scaling.loop_scale()
+        gradients: dict[Tensor, Tensor] = {}
+        num_passes = Counter[Tensor]()
+        has_returned = False
 
         @torch.no_grad()
         def keep(parameter: Tensor) -> None:
+            """Take each gradient away as soon as it exists, before the loop can clip it."""
             assert parameter.grad is not None, "backward has just reached it"
-            if weight and parameter in self._gradients:
-                self._gradients[parameter].add_(parameter.grad, alpha=factor)
-            elif weight:
-                self._gradients[parameter] = parameter.grad * factor
+            num_passes[parameter] += 1
+            if weight:
+                _accumulate(gradients, parameter, parameter.grad * factor)
             parameter.grad.zero_()
 
         hooks = [each.register_post_accumulate_grad_hook(keep) for each in trainable_parameters(self._progress.model)]
 
-        def remove_hooks() -> bool:
+        def end() -> bool:
             for hook in hooks:
                 hook.remove()
+            if has_returned or max(num_passes.values(), default=0) >= len(work.microbatches):
+                self._computed.append(share)
+                while gradients:
+                    _accumulate(self._gradients, *gradients.popitem())
+            else:
+                self._owed.insert(0, share.lost)
             return False
 
-        return VoidIteration(self._progress, remove_hooks)
+        iteration = VoidIteration(self._progress, end)
+        try:
+            yield item
+            has_returned = True
+        finally:
+            iteration.settle()
 
     @torch.no_grad()
     def before_gradients(self) -> None:
@@ -160,6 +171,10 @@ class OwedShares(LoopObserver):
         count = sum(lost.share.stop - lost.share.start for lost in self._unsent())
         if count and self._progress.workers.ctx.rank == 0:
             logger.warning("The loop has ended before it could make up for %d samples of another node", count)
+
+
+def _accumulate(gradients: dict[Tensor, Tensor], parameter: Tensor, gradient: Tensor) -> None:
+    gradients[parameter] = gradients[parameter].add_(gradient) if parameter in gradients else gradient
 
 
 def _are_indices(batches: Sequence[Sequence[Any]]) -> bool:
