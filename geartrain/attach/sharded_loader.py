@@ -121,6 +121,8 @@ class ShardedLoader:
         driver.set_plan(plan, stop_loading=source.stop_workers)
         self._read_plan = self._progress.plan
         self._position.use_generators(source.generators)
+        if driver.ctx.node_role.is_elastic and not local:
+            self._position.sampler = source.follow_sampler()
         if source.prepared is not None:
             from geartrain.attach.data.accelerate_resume import redirect_skipping
 

@@ -27,6 +27,7 @@ from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.rng import fork_rng
 
 if TYPE_CHECKING:
+    from geartrain.attach.data.sampler_state import SamplerState
     from geartrain.core.task.own_generators import OwnGenerator
 
 SampleOrder = list[Tensor]
@@ -91,6 +92,7 @@ class BatchSource:
         self._index_loader: DataLoader[Any] | None = None
         self._num_epochs_read = 0
         self._worker_salt: int | None = None
+        self._sampler_state: SamplerState | None = None
         self._epoch_generators: list[OwnGenerator] = []  # of a sampler or a stream that is told its epoch
         self.generators: list[Any] = self._torch_generators()
         self._first_checksums = [0] * len(self.generators)
@@ -116,10 +118,23 @@ class BatchSource:
                 generators.append(generator)
         return generators
 
+    def _own_order_objects(self) -> list[Any]:
+        """Return the stream or the samplers, unless they are all PyTorch's."""
+        owners = [self.dataset] if self.is_stream else [self._batch_sampler, self._sampler]
+        return [] if all(type(owner).__module__.startswith(("torch.", "builtins")) for owner in owners) else owners
+
+    def follow_sampler(self) -> SamplerState | None:
+        """From now on, keep what a node that joins needs to know of those objects."""
+        if owners := self._own_order_objects():
+            from geartrain.attach.data.sampler_state import SamplerState
+
+            self._sampler_state = SamplerState(owners, self.dataset)
+        return self._sampler_state
+
     def _add_own_generators(self) -> None:
         """Without those of the script's sampler or stream, a node that joins late could not read the job's order."""
-        owners = [self.dataset] if self.is_stream else [self._batch_sampler, self._sampler]
-        if all(type(owner).__module__.startswith(("torch.", "builtins")) for owner in owners):
+        owners = self._own_order_objects()
+        if not owners:
             return
         from geartrain.core.task.own_generators import find_generators  # most loaders have PyTorch's samplers
 
@@ -207,6 +222,8 @@ class BatchSource:
         Args:
             is_first: Whether this is the job's first epoch.
         """
+        if self._sampler_state is not None:
+            self._sampler_state.begin_epoch(epoch)
         for owner in (self.dataset, self._batch_sampler, self._sampler):
             if hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
@@ -251,6 +268,7 @@ class BatchSource:
     def first_steps(self) -> Iterator[list[Sequence[Any]]]:
         """Yield the global batches of steps without end, for a test. The job's own order does not depend on that."""
         source = copy.copy(self)
+        source._sampler_state = None
         if not self.is_stream:  # a sampler may count its epochs, or have a generator of its own
             with suppress(TypeError):
                 source._batch_sampler = copy.deepcopy(self._batch_sampler, {id(self.dataset): self.dataset})

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from geartrain.core.task.rng import seed_rng
+
+if TYPE_CHECKING:
+    from geartrain.attach.data.sampler_state import SamplerState
 
 
 class LoaderPosition:
@@ -21,6 +24,7 @@ class LoaderPosition:
         ordered_step: The job's step when `order` last became final.
         local_samples_read: This node's position in its own data.
         is_restored: Whether the position comes from a checkpoint or another node.
+        sampler: In an elastic job, what a node that joins gets of the script's own sampler.
     """
 
     def __init__(self) -> None:
@@ -30,6 +34,7 @@ class LoaderPosition:
         self.ordered_step = 0
         self.local_samples_read = 0
         self.is_restored = False
+        self.sampler: SamplerState | None = None
         self._generators: Sequence[torch.Generator] = ()
         self._saved_generators: list[Tensor] = []
 

@@ -156,8 +156,10 @@ class ScriptLoop(Loop):
         return tensors | self._progress.extra_tensors()
 
     def shared_state_dict(self) -> dict[str, Any]:
-        parameters = self._unfreezing.trained.state_dict()
-        return self._progress.shared_state_dict() | self.own_state_dict() | {"parameters": parameters}
+        position = self._progress.position
+        sampler = None if position.sampler is None else position.sampler.state_dict(position.epoch)
+        for_new_node = {"parameters": self._unfreezing.trained.state_dict(), "sampler": sampler}
+        return self._progress.shared_state_dict() | self.own_state_dict() | for_new_node
 
     def prepare_load(self, state: dict[str, Any]) -> None:
         self._unfreezing.follow_main_node(state["parameters"])
@@ -165,6 +167,8 @@ class ScriptLoop(Loop):
     def load_shared_state_dict(self, state: dict[str, Any]) -> None:
         self._progress.load_shared_state_dict(state)
         self.load_own_state_dict(state)
+        if self._progress.position.sampler is not None and state["sampler"] is not None:
+            self._progress.position.sampler.load_state_dict(state["sampler"])
 
     def own_state_dict(self) -> dict[str, Any]:
         """Return what an elastic job adds to the state of the `Progress`."""
