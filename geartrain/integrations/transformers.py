@@ -33,6 +33,7 @@ from geartrain.integrations.loop_adapter import (
     TrainingLoopAdapter,
     is_helper_node,
 )
+from geartrain.integrations.trainer_items import WatchedItems
 from geartrain.integrations.trainer_logs import TrainerLogs
 
 _SCHEDULE_ARGUMENTS = ("num_train_epochs", "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps")
@@ -123,6 +124,8 @@ class GeartrainTrainer(Trainer):
         self._note_microbatch: Callable[[], None] = lambda: None
         self._earlier_loss: Any = 0  # of this step's micro-batches
         self._loss_factor = 1.0
+        self._uses_items: bool | None = None  # whether the loss reads `num_items_in_batch`, once that has mattered
+        self._weigh_batches: Callable[[], None] = lambda: None
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         self._embedded_state: dict[str, Any] | None = None  # of that checkpoint
@@ -223,6 +226,7 @@ class GeartrainTrainer(Trainer):
     def _run_microbatches(self, model: nn.Module, job: AttachedJob, step: LoadedStep, num_items_in_batch: Any) -> Any:
         factors = step.factors
         num_items = [num_items_in_batch] * len(factors)
+        self._weigh_batches = lambda: None
         if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
             job.set_loss_denominator(float(num_items_in_batch))
             if num_items_in_batch == 0:
@@ -231,6 +235,8 @@ class GeartrainTrainer(Trainer):
             # The Trainer adds up such means. The factors restore that sum, and cancel where the items are used.
             factors = self._factors_of_means(job, step)
             num_items = [_scale_items(num_items_in_batch, factor) for factor in factors]
+            if step.is_whole and not job.driver.dispatcher.shield.is_void:
+                num_items[0] = self._watch_items(job, step, num_items[0])
         self.current_gradient_accumulation_steps = len(step.batches)
         self._earlier_loss = 0
         for index, batch in enumerate(step.batches):
@@ -241,6 +247,26 @@ class GeartrainTrainer(Trainer):
                 loss: Tensor = super().training_step(model, batch, num_items[index])
             self._earlier_loss = self._earlier_loss + factors[index] * loss
         return self._earlier_loss
+
+    def _watch_items(self, job: AttachedJob, step: LoadedStep, num_items: Any) -> Any:
+        """If the loss ignores the items, whole batches count alike. The first forward pass shows that in time."""
+        fraction = sum(microbatch.weight for microbatch in step.microbatches)
+        if (
+            self._uses_items is None
+            and fraction > 0
+            and not math.isclose(fraction, 1)
+            and isinstance(num_items, Tensor)
+        ):
+            num_items = WatchedItems.of(num_items)
+
+        def weigh() -> None:
+            if isinstance(num_items, WatchedItems):
+                self._uses_items = num_items.is_read
+            if self._uses_items is False:
+                job.driver.dispatcher.assign_weight(fraction)
+
+        self._weigh_batches = weigh
+        return num_items
 
     def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
         """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
@@ -254,6 +280,8 @@ class GeartrainTrainer(Trainer):
         num_means /= job.ctx.num_workers if self.args.average_tokens_across_devices else num_main_workers
         # The exchange weights this worker by its items. It cannot know the others', and assumes as many per sample.
         own_fraction = max(1, sum(microbatch.num_counted for microbatch in step.microbatches)) / step.num_job_samples
+        if step.is_whole and not self._local_data:  # an epoch's last batch may be smaller, and counts as much
+            own_fraction = sum(microbatch.weight for microbatch in step.microbatches) or own_fraction
         return [num_means * microbatch.weight / own_fraction for microbatch in step.microbatches]
 
     @contextmanager
@@ -381,6 +409,7 @@ class GeartrainTrainer(Trainer):
 
         def backward(loss: Tensor, **options: Any) -> None:
             self._note_microbatch()
+            self._weigh_batches()
             if self.accelerator.sync_gradients:
                 job.observe(self._earlier_loss + self._loss_factor * loss.detach())
             original(loss, **options)
