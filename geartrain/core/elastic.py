@@ -335,6 +335,10 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
+    def gather_bytes(self, own: Tensor) -> list[Tensor] | None:
+        """Return a CPU tensor of bytes from each worker of each member. It may be large. See `all_gather`."""
+
+    @abstractmethod
     def average(self, tensors: Mapping[str, Tensor], *, only_main: bool = False) -> dict[str, Tensor] | None:
         """Return the members' mean of those `tensors` that differ, weighted by their shares. See `all_gather`.
 

@@ -1,4 +1,4 @@
-"""Gives the members of a round a JSON value and some tensors of the main node. Nothing is unpickled."""
+"""Gives the members of a round a JSON value and tensors of the main node, or each other's bytes, without pickle."""
 
 from __future__ import annotations
 
@@ -9,6 +9,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+
+
+def gather_bytes(own: Tensor, group: dist.ProcessGroup) -> list[Tensor]:
+    """Return the bytes of each rank. Raises `RuntimeError` if a member is lost."""
+    gathered = []
+    for root in range(group.size()):
+        length = _broadcast(torch.tensor([len(own)], device="cpu"), [1], torch.int64, group, root)
+        gathered.append(_broadcast(own, [int(length)], torch.uint8, group, root))
+    return gathered
 
 
 def broadcast_from_main(
@@ -25,10 +34,14 @@ def broadcast_from_main(
     }
 
 
-def _broadcast(own: Tensor | None, shape: list[int], dtype: torch.dtype, group: dist.ProcessGroup) -> Tensor:
+def _broadcast(
+    own: Tensor | None, shape: list[int], dtype: torch.dtype, group: dist.ProcessGroup, root: int = 0
+) -> Tensor:
     tensor = torch.empty(shape, dtype=dtype, device="cpu")
-    if group.rank() == 0 and own is not None:
+    if group.rank() == root and own is not None:
         tensor.copy_(own)
     if tensor.numel():
-        group.broadcast([tensor.view(-1).view(torch.uint8)], dist.BroadcastOptions()).wait()
+        options = dist.BroadcastOptions()
+        options.rootRank = root
+        group.broadcast([tensor.view(-1).view(torch.uint8)], options).wait()
     return tensor

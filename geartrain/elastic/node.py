@@ -34,7 +34,7 @@ from geartrain.core.elastic import Assignment, ElasticNode, Loop, LoopSetup, Wor
 from geartrain.core.membership import Members, Membership, SharedState
 from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND
 from geartrain.elastic.averaging import average_differing
-from geartrain.elastic.broadcast import broadcast_from_main
+from geartrain.elastic.broadcast import broadcast_from_main, gather_bytes
 from geartrain.elastic.coordinator import Coordinator
 from geartrain.elastic.protocol import RoundProtocol, random_id
 from geartrain.elastic.record_shares import may_divide_microbatches
@@ -459,6 +459,9 @@ class Node(ElasticNode):
 
     def all_gather(self, value: Any) -> list[Any] | None:
         return [value] if self.is_solo else self._rounds.gather("gather", value)
+
+    def gather_bytes(self, own: Tensor) -> list[Tensor] | None:
+        return self._rounds.run("bytes", lambda members: gather_bytes(own, members.group))
 
     def average(self, tensors: Mapping[str, Tensor], *, only_main: bool = False) -> dict[str, Tensor] | None:
         if not any(self._workers.share(bool(tensors))):

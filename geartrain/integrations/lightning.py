@@ -29,6 +29,7 @@ from geartrain.common.library_releases import explain_missing_names, require_att
 from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
+from geartrain.integrations.lightning_batch_hooks import BatchHooks
 from geartrain.integrations.lightning_fabric import GeartrainFabricStrategy
 from geartrain.integrations.lightning_logs import JobLogs
 from geartrain.integrations.lightning_mps import MpsCapableStrategy
@@ -104,6 +105,7 @@ class GeartrainStrategy(MpsCapableStrategy):
         self._loaded_step: LoadedStep | None = None
         self._microbatch_index = 0
         self._logs: JobLogs | None = None
+        self._batch_hooks: BatchHooks | None = None
         self._accumulation = 1
         self._is_helper = False  # known once the processes have started
         self._embedded_state: dict[str, Any] | None = None  # of the loaded checkpoint
@@ -158,6 +160,8 @@ class GeartrainStrategy(MpsCapableStrategy):
             while (step := self._repeat_void_step()) is not None:
                 self.backward(self._microbatch_loss(step.batches[0], step.index), optimizer)
             self._log_step()
+            if self._batch_hooks is not None and self._loaded_step is not None:
+                self._batch_hooks.run(self._loaded_step.index, self._loaded_step.accumulated_fraction)
 
         def get_loss() -> Any:
             # The first call stands for the run above. A strategy may call again to recompute the gradients.
@@ -274,6 +278,8 @@ class GeartrainStrategy(MpsCapableStrategy):
         fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
         iter(fit_loop._data_fetcher)
         trainer = self.lightning_module.trainer
+        if self._accumulation > 1:
+            self._set_while_training(self, "_batch_hooks", BatchHooks(trainer, call, self._accumulation))
         if job.elastic is None:  # the main node trains alone
             return
         for owner, name in self._length_settings():
@@ -283,8 +289,13 @@ class GeartrainStrategy(MpsCapableStrategy):
             job.elastic.set_evaluation(
                 LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
             )
+        assert job.ctx.elastic is not None, "the job has other nodes"
         logs = JobLogs(
-            job.elastic.metrics, epoch_loop._results, self.lightning_module, is_first_worker=job.ctx.rank == 0
+            job.elastic.metrics,
+            job.ctx.elastic,
+            epoch_loop._results,
+            self.lightning_module,
+            is_first_worker=job.ctx.rank == 0,
         )
         self._set_while_training(self, "_logs", logs)
         if self._is_helper:  # it has no validation loss, and gets the learning rate from the main node
@@ -327,6 +338,16 @@ class GeartrainStrategy(MpsCapableStrategy):
 
     def training_step(self, *args: Any, **options: Any) -> Any:
         """Run the module's `training_step`. In an elastic job, what it logs is combined over the whole batch."""
+        output = self._logged_training_step(*args, **options)
+        if (
+            self._batch_hooks is not None
+            and self._loop.job is not None
+            and not self._loop.job.driver.dispatcher.shield.is_void
+        ):
+            self._batch_hooks.note(args[0], output)
+        return output
+
+    def _logged_training_step(self, *args: Any, **options: Any) -> Any:
         step = self._loaded_step
         self._drop_logs_if_alone()
         is_extra = self._loop.job is not None and self._loop.job.driver.dispatcher.shield.is_extra
@@ -338,11 +359,12 @@ class GeartrainStrategy(MpsCapableStrategy):
         if self._logs is None or step is None or is_extra:
             return super().training_step(*args, **options)
         weight = step.microbatches[self._microbatch_index].weight
+        ends_epoch = _ends_epoch(self.lightning_module.trainer)
         if self._microbatch_index > 0:  # within `backward`
-            with self._logs.collecting(weight):
+            with self._logs.collecting(weight, ends_epoch=ends_epoch):
                 return super().training_step(*args, **options)
         self._make_up_lost_shares(step)
-        with self._loop.around_passes(), self._logs.collecting(weight):
+        with self._loop.around_passes(), self._logs.collecting(weight, ends_epoch=ends_epoch):
             output = super().training_step(*args, **options)
         if (whole := self._repeat_void_step()) is not None:
             return self._run_training_step(whole.batches[0], whole.index)
@@ -495,6 +517,12 @@ class GeartrainStrategy(MpsCapableStrategy):
 
 def _no_checkpoint(*args: Any, **options: Any) -> None:
     """Stands in for the methods with which Lightning finds and reads a checkpoint."""
+
+
+def _ends_epoch(trainer: Any) -> bool:
+    """Return whether the running step is known to be the last of its epoch or of the training."""
+    is_last_step = trainer.global_step + 1 == trainer.max_steps
+    return bool(trainer.is_last_batch or is_last_step or trainer.fit_loop.batch_idx + 1 == trainer.num_training_batches)
 
 
 def _pauses_after(trainer: Any, batch_index: int) -> bool:

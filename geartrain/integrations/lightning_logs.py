@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torchmetrics import MeanMetric, Metric
 
 from geartrain.attach.elastic.metrics import JobMetrics
+from geartrain.core.elastic import ElasticNode
 from geartrain.integrations.metric_states import JobMetricStates
 
 _WEIGHT_SUFFIX = " weight"
@@ -27,7 +28,9 @@ class JobLogs:
         is_first_worker: Whether this worker is the first of its node.
     """
 
-    def __init__(self, job_metrics: JobMetrics, results: Any, module: nn.Module, *, is_first_worker: bool) -> None:
+    def __init__(
+        self, job_metrics: JobMetrics, node: ElasticNode, results: Any, module: nn.Module, *, is_first_worker: bool
+    ) -> None:
         self._job_metrics = job_metrics
         self._results = results
         self._own_values = defaultdict[str, list[tuple[Tensor, float]]](list)
@@ -37,10 +40,10 @@ class JobLogs:
         if job_metrics.has_short_rounds():
             others = {name: each for name, each in module.named_modules() if isinstance(each, Metric)}
         others = {name: each for name, each in others.items() if type(each) is not MeanMetric and each.metric_state}
-        self.states = JobMetricStates(job_metrics, others, keeps_totals=is_first_worker)
+        self.states = JobMetricStates(job_metrics, node, others, keeps_totals=is_first_worker)
 
     @contextmanager
-    def collecting(self, weight: float) -> Iterator[None]:
+    def collecting(self, weight: float, *, ends_epoch: bool) -> Iterator[None]:
         """Take over the values that are logged in this block, for a micro-batch with this fraction of the batch."""
         update_metrics = self._results.update_metrics
 
@@ -53,7 +56,7 @@ class JobLogs:
 
         self._results.update_metrics = collect
         try:
-            with self.states.collecting(is_counted=weight > 0), ExitStack() as stack:
+            with self.states.collecting(is_counted=weight > 0, ends_epoch=ends_epoch), ExitStack() as stack:
                 for key in self._metrics:
                     stack.enter_context(self._collecting_metric(key, weight))
                 yield

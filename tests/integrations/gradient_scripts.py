@@ -38,6 +38,7 @@ class Regression(nn.Module):
         self.layers = make_model()
         self.num_samples = 0
         self.history = []
+        self.batch_ends = []
 
     def forward(self, labels):
         self.work(labels)
@@ -78,6 +79,17 @@ class IgnoredItems(Regression):
 
     def forward(self, labels, **options):
         return super().forward(labels)
+
+
+class IgnoredTokens(IgnoredItems):
+    """Its batches have different numbers of labels, which must not make them count differently."""
+
+    def forward(self, labels, **options):
+        return super().forward(labels[:, 0])
+
+    @staticmethod
+    def labels_of(row):
+        return [row] + [0 if row % 24 < 8 else -100] * 3
 
 
 class PartlySummedItems(SummedItems):
@@ -125,7 +137,7 @@ def trainer(recipe, model, strategy=None):
         gradient_accumulation_steps=recipe.accumulation,
         max_grad_norm=recipe.limit or 0,
     )
-    rows = [{"labels": row} for row in range(ROWS)]
+    rows = [{"labels": getattr(model, "labels_of", int)(row)} for row in range(ROWS)]
     options = {"model": model, "args": args, "train_dataset": rows, "optimizers": (model.build_optimizer(), None)}
     if strategy:
         GeartrainTrainer(strategy=strategy, **options).train()
@@ -145,6 +157,10 @@ def lightning(recipe, model, strategy=None):
 
         def training_step(self, rows):
             return self.model(rows)
+
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            if not is_extra_step():
+                self.model.batch_ends.append(flat_weights(self.model) * bool(outputs["loss"] > 0))
 
         def configure_optimizers(self):
             return self.model.build_optimizer()

@@ -130,6 +130,8 @@ class Supervised(lightning.LightningModule):
         self.largest = torchmetrics.MaxMetric()
         self.area = torchmetrics.AUROC("binary")
         self.scores = torchmetrics.MetricCollection([torchmetrics.Precision("binary"), torchmetrics.Recall("binary")])
+        self.correlation = torchmetrics.PearsonCorrCoef()  # its states cannot be added
+        self.large = torchmetrics.AUROC("binary")
         self.logged = []
 
     def update_metrics(self, outputs, rows):
@@ -138,10 +140,13 @@ class Supervised(lightning.LightningModule):
         pair = (outputs[:, 0].detach().sigmoid(), (TARGETS[rows, 0] > 0).long())
         self.area.update(*pair)
         self.scores.update(*pair)
-        self.log_dict({"area": self.area, **self.scores}, on_step=False, on_epoch=True)
+        self.correlation(outputs.detach().flatten(), TARGETS[rows].flatten())
+        self.large(*(each.repeat(1000) for each in pair))
+        metrics = {"area": self.area, "correlation": self.correlation, "large": self.large}
+        self.log_dict({**metrics, **self.scores}, on_step=False, on_epoch=True)
 
     def on_train_epoch_end(self):
-        names = ("area", "BinaryPrecision", "BinaryRecall")
+        names = ("area", "correlation", "large", "BinaryPrecision", "BinaryRecall")
         self.logged.append({name: value for name, value in self.trainer.callback_metrics.items() if name in names})
 
     def forward(self, rows):

@@ -10,6 +10,7 @@ from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.integrations.gradient_scripts import (
     IgnoredItems,
+    IgnoredTokens,
     PartlySummedItems,
     Recipe,
     Regression,
@@ -55,6 +56,7 @@ def on_two_nodes(main, folder):
         (trainer, Regression),
         (trainer, SummedItems),
         (trainer, IgnoredItems),
+        (trainer, IgnoredTokens),
         (trainer, PartlySummedItems),
     ],
 )
@@ -67,6 +69,7 @@ def test_a_short_last_accumulation_has_the_weight_of_the_plain_script(script, mo
     for plain, shared in on_two_nodes(main, tmp_path):
         assert 0 < shared.num_samples < plain.num_samples
         torch.testing.assert_close(flat_weights(shared), flat_weights(plain))
+        torch.testing.assert_close(shared.batch_ends, plain.batch_ends)  # what a moving average in that hook sees
 
 
 def test_a_short_last_accumulation_has_that_weight_on_a_fixed_cluster():
