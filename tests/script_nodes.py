@@ -82,13 +82,13 @@ def with_two_workers(script, first_index):
     return run
 
 
-def _run_node(script, node, invite, folder):
+def _run_node(script, node, invite, folder, num_main_workers):
     os.environ["GEARTRAIN_JOIN"] = invite
     os.environ["GEARTRAIN_MAIN"] = str(int(node.index == 0))
     multiprocessing.set_start_method("fork", force=True)  # for data loaders, as in a script
     os.chdir(folder)
     torch.set_num_threads(1)
-    if node.index > 0 and node.join_step is not None:
+    if node.index >= num_main_workers and node.join_step is not None:
         node.may_join.wait()
     try:
         node.result = cloudpickle.loads(script)(node)
@@ -100,7 +100,7 @@ def _run_node(script, node, invite, folder):
     (folder / "outcome").write_bytes(cloudpickle.dumps(node))
 
 
-def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False):
+def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False, num_main_workers=1):
     """Call `script(node)` on each node. The first is the main node. Others start at `join_step`, or at once."""
     start_fork_server()
     context = multiprocessing.get_context("forkserver")
@@ -113,7 +113,7 @@ def run_nodes(script, server, folder, *, join_step=7, count=2, may_fail=False):
             own_folder.mkdir(exist_ok=True)
             (own_folder / "outcome").unlink(missing_ok=True)
             node = ScriptNode(index, join_step, may_join)
-            arguments = (cloudpickle.dumps(script), node, str(server.invite_path), own_folder)
+            arguments = (cloudpickle.dumps(script), node, str(server.invite_path), own_folder, num_main_workers)
             processes.append(context.Process(target=_run_node, args=arguments))
             processes[-1].start()
         deadline = time.monotonic() + TIMEOUT

@@ -115,8 +115,8 @@ class ElasticSteps:
     def prepare_shares(self) -> None:
         if self._smaller_passes is not None:
             self._smaller_passes.follow_earlier_starts()
-        # The job's record has them. Data that is local never travels, and the parts of a sharded model differ.
-        if self._progress.plan.local_samples is None and self._progress.workers.replica_size == 1:
+        # The job's record has them. Data that is local never travels.
+        if self._progress.plan.local_samples is None:
             self.verifier = Verifier(self._node, self._progress, self._begin, lambda: not self._loop.owed.has_any)
 
     def set_length(self, num_steps: int) -> None:

@@ -130,7 +130,8 @@ class Progress:
     @property
     def counts_microbatches(self) -> bool:
         """Whether the loop runs a fixed number of backward passes in a step, as far as it has shown."""
-        return self.plan.unit > 1 and not self.asks_for_step_ends
+        # FSDP's gradients cannot be scaled, as those of fewer passes would have to be.
+        return self.plan.unit > 1 and (self.workers.replica_size > 1 or not self.asks_for_step_ends)
 
     def whole_batch(self, total_local_samples: int = 0) -> BatchShare:
         """Return the share with which the workers of this launch divide the whole global batch evenly."""

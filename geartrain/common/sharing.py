@@ -42,12 +42,16 @@ class Sharing:
         weightings: Those that have passed every test so far. The first is used.
         min_part: The fewest samples in a part of a micro-batch.
         reason: What limits the sharing, and on a second line the remedy.
+        summed_values: The names of those that the loop tracks and whose parts add up, unlike those of a mean.
+        sets_options_late: Whether nodes have set other learning rates between backward and the update.
     """
 
     division: Division = Division.PARTS
     weightings: tuple[Weighting, ...] = tuple(Weighting)
     min_part: int = 1
     reason: str = ""
+    summed_values: tuple[str, ...] = ()
+    sets_options_late: bool = False
 
     @property
     def weighting(self) -> Weighting:
@@ -60,8 +64,13 @@ class Sharing:
         first, second = (other, self) if self.weightings == tuple(Weighting) else (self, other)
         weightings = tuple(weighting for weighting in first.weightings if weighting in second.weightings)
         if not weightings and stricter.division is Division.PARTS:
-            return Sharing(division=Division.WHOLE, weightings=(), reason="the loss has changed its form")
-        return replace(stricter, weightings=weightings)
+            stricter = Sharing(division=Division.WHOLE, reason="the loss has changed its form")
+        return replace(
+            stricter,
+            weightings=weightings,
+            summed_values=tuple(sorted({*self.summed_values, *other.summed_values})),
+            sets_options_late=self.sets_options_late or other.sets_options_late,
+        )
 
 
 FAILS_ON_PARTS = Sharing(division=Division.WHOLE, reason="the script fails on a part of a batch")

@@ -5,6 +5,7 @@ import random
 import time
 from contextlib import nullcontext
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 
 import geartrain as gt
 from tests.job_server import start_server
-from tests.script_nodes import is_extra_step, is_filler, run_nodes
+from tests.script_nodes import is_extra_step, is_filler, run_nodes, with_two_workers
 from tests.trainer.example_loops import INPUTS, Unattached, flat_weights, ignore_batch, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -119,6 +120,16 @@ def test_a_node_that_computes_something_else_never_counts(fault, cause, tmp_path
     assert "was evicted" in log and cause in log and "is verified" not in log
 
 
+def test_an_error_while_the_main_node_prepares_an_audit_leaves_it_training_alone(tmp_path):
+    def script(attach, node):
+        with mock.patch("geartrain.attach.verification.verifier.plan_audit", side_effect=TypeError("an odd field")):
+            return train(attach, cross_entropy, node.on_batch)
+
+    main, other, log = run(script, tmp_path)
+    torch.testing.assert_close(main.result, train(Unattached, cross_entropy))
+    assert other.rows == [] and log.count("an odd field") == 1
+
+
 def test_noise_that_no_seed_repeats_does_not_keep_an_honest_node_out(tmp_path):
     def script(attach, node):
         generator = np.random.default_rng()
@@ -143,8 +154,11 @@ def test_noise_that_no_seed_repeats_does_not_keep_an_honest_node_out(tmp_path):
     assert sorted(main.rows + other.rows) == sorted(8 * list(range(60)))
 
 
-def test_a_loss_that_couples_its_samples_only_later_is_found(tmp_path):
+@pytest.mark.parametrize("has_weight", [False, True])
+def test_a_loss_that_couples_its_samples_only_later_is_found(has_weight, tmp_path):
     def loss_of(model, x, y, epoch):
+        if has_weight:
+            return cross_entropy(model, x, y, epoch) + (epoch >= 3) * 1.0 * dice(model, x, y, epoch)
         return (cross_entropy if epoch < 3 else dice)(model, x, y, epoch)
 
     main, _, log = run(lambda attach, node: train(attach, loss_of, node.on_batch, epochs=9), tmp_path)
@@ -262,20 +276,22 @@ def test_nodes_draw_other_noise_from_the_scripts_own_generators(num_workers, tmp
 
 
 @pytest.mark.parametrize("kind", ["sampler", "stream"])
-def test_a_late_node_follows_an_order_that_the_scripts_own_generator_draws(kind, tmp_path):
+def test_a_late_node_follows_the_order_of_a_sampler_with_generators_and_state(kind, tmp_path):
     class Shuffled(IterableDataset):
         def __init__(self, get):
             self.get = get
             self.generator = np.random.default_rng(0)
             self.python = random.Random(0)
+            self.rows = list(range(60))
+            self.num_epochs = 0
 
         def __len__(self):
             return 60
 
         def __iter__(self):
-            rows = self.generator.permutation(60).tolist()
-            self.python.shuffle(rows)
-            return map(self.get, rows)
+            self.python.shuffle(self.rows)
+            self.num_epochs += 1
+            return map(self.get, np.roll(self.generator.permutation(self.rows), self.num_epochs).tolist())
 
     def train_in_order(attach, on_batch=ignore_batch):
         model = make_model()
@@ -315,3 +331,104 @@ def test_nodes_draw_other_rows_from_the_scripts_own_generator(tmp_path):
     main, other, _ = run(script, tmp_path)
     assert len(other.rows) > 20
     assert len(set(main.rows + other.rows)) == 12 * 12
+
+
+def train_with_own_schedule(attach, on_batch=ignore_batch):
+    """Return the weights and the logged values. The loss is a sum, and a counter sets the rate after backward."""
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters())
+    job = attach(model, optimizer)
+    loader = job.shard(DataLoader(DATASET, 12))
+    count = 0
+    logged = []
+    with job if attach is not Unattached else nullcontext():
+        for epoch in job.epochs(6):
+            own = []
+            for rows, targets in loader:
+                on_batch(job, rows)
+                optimizer.zero_grad()
+                loss = summed(model, INPUTS[rows], targets, epoch)
+                own.append([loss.item(), rows.float().mean().item()])
+                job.track(loss=loss, row=rows.float().mean())
+                loss.backward()
+                count += 1
+                optimizer.param_groups[0]["lr"] = 0.3 / count**0.5
+                optimizer.step()
+            logged.append(np.mean(own, axis=0).tolist() if attach is Unattached else list(job.metrics().values()))
+    return flat_weights(model), logged
+
+
+def test_a_late_node_follows_a_hand_written_schedule_and_tracked_sums_cover_the_batch(tmp_path):
+    main, other, log = run(
+        lambda attach, node: train_with_own_schedule(attach, node.on_batch), tmp_path, min_nodes=1, join_step=3
+    )
+    torch.testing.assert_close(main.result, train_with_own_schedule(Unattached), rtol=1e-4, atol=1e-5)
+    assert len(other.rows) > 60 and "repaired" not in log
+
+
+@pytest.mark.parametrize("has_fault", [False, True])
+def test_a_sharded_node_is_audited(has_fault, tmp_path):
+    def train_sharded(node):
+        from torch.distributed.fsdp import fully_shard
+
+        ctx = gt.init()
+        model = make_model()
+        fully_shard(model, mesh=ctx.mesh(("shard", 2)))
+        optimizer = torch.optim.SGD(model.parameters(), 0.02, 0.9)
+        smoothing = 0.05 * (has_fault and node.index == 3)  # only on the second worker of the other node
+        with gt.attach(model, optimizer, strategy="ddp") as job:
+            loader = job.shard(DataLoader(DATASET, 12))
+            for _ in job.epochs(3):
+                for rows, targets in loader:
+                    node.on_batch(job, rows)
+                    optimizer.zero_grad()
+                    F.cross_entropy(model(INPUTS[rows]), targets, label_smoothing=smoothing).backward()
+                    optimizer.step()
+        return torch.cat([each.full_tensor().flatten() for each in model.parameters()]).detach()
+
+    script = with_two_workers(with_two_workers(train_sharded, first_index=0), first_index=2)
+    with start_server(tmp_path / "server", min_nodes=1 if has_fault else 2) as server:
+        nodes = run_nodes(
+            script,
+            server,
+            tmp_path,
+            count=4,
+            num_main_workers=2,
+            join_step=1 if has_fault else None,
+            may_fail=has_fault,
+        )
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02, 0.9)
+    for rows, targets in 3 * list(DataLoader(DATASET, 12)):
+        optimizer.zero_grad()
+        cross_entropy(model, INPUTS[rows], targets, 0).backward()
+        optimizer.step()
+    assert nodes[2].num_extra_batches > 0
+    assert bool(nodes[2].rows) != has_fault
+    torch.testing.assert_close(nodes[0].result, flat_weights(model))
+
+
+@pytest.mark.parametrize("changes_loss", [True, False], ids=["a running center", "a meter"])
+def test_attached_state_keeps_the_main_node_alone_only_if_the_loss_depends_on_it(changes_loss, tmp_path):
+    def train_with_state(attach, on_batch=ignore_batch):
+        model = make_model()
+        state = nn.Module()
+        state.register_buffer("center", torch.zeros(4))
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        job = attach(model, optimizer, state=[state])
+        loader = job.shard(DataLoader(DATASET, 12))
+        with job if attach is not Unattached else nullcontext():
+            for _ in job.epochs(2):
+                for rows, targets in loader:
+                    on_batch(job, rows)
+                    optimizer.zero_grad()
+                    outputs = model(INPUTS[rows])
+                    F.cross_entropy(outputs - changes_loss * state.center, targets).backward()
+                    optimizer.step()
+                    state.center.lerp_(outputs.detach().mean(0), 0.1)
+        return flat_weights(model)
+
+    main, other, log = run(lambda attach, node: train_with_state(attach, node.on_batch), tmp_path)
+    torch.testing.assert_close(main.result, train_with_state(Unattached))
+    assert bool(other.rows) != changes_loss
+    assert ("attached state" in log) == changes_loss

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 
 from torch import Tensor
@@ -18,6 +20,8 @@ class ExtraStep(VoidIteration):
 
     Attributes:
         outcome: Set by `settle`.
+        values: See `StepOutcome`.
+        on_end: Called before the attached objects get their states back.
     """
 
     is_extra = True
@@ -28,6 +32,8 @@ class ExtraStep(VoidIteration):
         self._loss_scale = 1.0
         self._num_items: float | None = None
         self.outcome = StepOutcome(summary=None)
+        self.values = defaultdict[str, float](float)
+        self.on_end: Callable[[], None] = lambda: None
         own = script_generators(progress.model)
         self._watch = WatchedStep(progress.model, self._dispatcher.parameters, conditions, seed=seed, generators=own)
         super().__init__(progress, self._end)
@@ -44,7 +50,13 @@ class ExtraStep(VoidIteration):
         if self._ends_with_update:
             self._watch.recorder.close()
 
+    def settle(self, *, can_repeat: bool = True) -> bool:
+        if self._dispatcher.shield is self:
+            self.on_end()
+        return super().settle(can_repeat=can_repeat)
+
     def _end(self) -> bool:
-        self.outcome = replace(self._watch.end(loss_scale=self._loss_scale), weight=self._num_items)
+        outcome = self._watch.end(loss_scale=self._loss_scale)
+        self.outcome = replace(outcome, weight=self._num_items, values=dict(self.values))
         self._dispatcher.backward.scale_gradients(1.0)
         return True  # a loop over `job.steps` that contains the loader's has yet to take its step

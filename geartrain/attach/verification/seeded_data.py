@@ -15,7 +15,7 @@ from geartrain.attach.data.batch_source import BatchSource
 from geartrain.core.task.own_generators import find_generators, fork_generators, seed_generators
 from geartrain.core.task.rng import fork_rng, seed_rng
 from geartrain.core.task.verification.constant_draws import constant_draws
-from geartrain.core.task.verification.noise import ConstantNoise
+from geartrain.core.task.verification.noise import USUAL_CONSTANT, ConstantNoise
 
 Batches = Sequence[Sequence[Any]]
 """For each micro-batch, the indices of its samples, or for a stream the samples themselves."""
@@ -33,15 +33,17 @@ def load_samples(source: BatchSource, batches: Batches, seed: int) -> Batches:
     return batches if source.is_stream else _load(source, batches, list, seed)
 
 
-def collate(source: BatchSource, samples: Batches, seed: int, *, has_constant_noise: bool) -> list[Any]:
+def collate(
+    source: BatchSource, samples: Batches, seed: int, *, has_constant_noise: bool, constant: float = USUAL_CONSTANT
+) -> list[Any]:
     """Collate copies of the samples, since many collators change theirs."""
     batches = []
     own = find_generators([source.loader.collate_fn])
     for batch in copy.deepcopy(samples):
         with fork_rng(seed), fork_generators(own, seed), ExitStack() as stack:
             if has_constant_noise:
-                stack.enter_context(constant_draws(own))
-                stack.enter_context(ConstantNoise())
+                stack.enter_context(constant_draws(own, constant))
+                stack.enter_context(ConstantNoise(constant=constant))
             batches.append(source.loader.collate_fn(list(batch)))
     return batches
 

@@ -4,6 +4,9 @@
     audit step     the main node computes its share with portable noise; the others compute the same in an extra step
     a real step    a part counts by its loss's denominator, if the test has found that
 
+The workers of a sharded model already divide each batch, so it has no first test. In its audit step, each of them
+follows the main node's worker that has the same shard.
+
 `elastic/audits.py` schedules the audit steps, and judges them.
 """
 
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 import math
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -24,23 +28,30 @@ from torch.optim import Optimizer
 
 from geartrain.attach.data.work_split import BatchShare, Microbatch
 from geartrain.attach.dispatcher import LoopObserver
+from geartrain.attach.elastic.late_options import follow_late_options
 from geartrain.attach.progress import OpenStep, Progress, StepWork
+from geartrain.attach.verification.attached_state import LeftStates
 from geartrain.attach.verification.extra_step import ExtraStep
 from geartrain.attach.verification.loop_data import LoopData
 from geartrain.attach.verification.seeded_data import Batches, collate, load_samples, load_seeded
+from geartrain.attach.wrappers.detection import is_sharded
 from geartrain.common.sharing import FAILS_ON_PARTS, AuditReport, Division, Sharing, StepSummary, Weighting
-from geartrain.common.torch_compat.autograd_graph import loss_denominator, scalar_nodes
+from geartrain.common.torch_compat.autograd_graph import loss_denominator
 from geartrain.core.elastic import ElasticNode
+from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.splits import shard_range
 from geartrain.core.task.own_generators import script_generators
 from geartrain.core.task.verification.audit import batch_fault, has_main_weights, plan_audit
 from geartrain.core.task.verification.fields import replace_fields
-from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
+from geartrain.core.task.verification.loss_forms import LossForms
+from geartrain.core.task.verification.noise import USUAL_CONSTANT
+from geartrain.core.task.verification.rehearsal import CONSTANTS, Conditions, StepOutcome, WatchedStep
 from geartrain.core.task.verification.split import SplitTest, Trial, combine_parts
+
+logger = logging.getLogger(__name__)
 
 _WEIGHT = "weight "  # begins the name of one among the tensors of a plan
 _MIN_TRIAL_SAMPLES = 4
-_MAX_LOSS_FORMS = 8  # each new one costs an audit step
 _LIBRARY_BATCHES = 2  # of a trial. A library can take any number, and two show how it combines them
 
 _Item = TypeVar("_Item")
@@ -87,15 +98,20 @@ class Verifier(LoopObserver):
         self._dispatcher = progress.dispatcher
         self._is_step_plain = is_step_plain
         self._test = SplitTest()
-        self.is_first_test_due = not node.is_main and progress.plan.dataset is not None
+        self._is_sharded = progress.workers.replica_size > 1
+        self._tests_split = progress.plan.dataset is not None and not self._is_sharded
+        self.is_first_test_due = not node.is_main and self._tests_split
         self._first_test: tuple[_Test, Trial] | None = None  # it outlasts a `break`
         self._left_outcome: StepOutcome | None = None  # of the trial after which the loop was left
         self._whole: Trial | None = None  # the last trial that was not a part
         self._collated: dict[Trial, list[Any]] = {}
+        self._left_states = LeftStates(progress)
+        self._first_states: dict[Trial, list[Any]] = {}  # for trials that begin with one of those
         self._extra_step: ExtraStep | None = None
         self._audit: _Audit | None = None
         self._is_in_part = False
-        self._loss_forms: set[tuple[str, ...]] = set()
+        self._has_warned = False
+        self._loss_forms = LossForms()
         self._counted_step: OpenStep | None = None  # the last one whose items the loop has reported
         self._dispatcher.add_observer(self)
 
@@ -126,7 +142,7 @@ class Verifier(LoopObserver):
                 self._left_outcome = None
                 trial = test.send((yield from self._run_trial(data, trial)))
         self._first_test = None
-        self._collated = {}
+        self._collated, self._first_states, self._left_states = {}, {}, LeftStates(self._progress)
         self._is_in_part = False
         self.is_first_test_due = self._progress.plan is not plan
 
@@ -139,12 +155,26 @@ class Verifier(LoopObserver):
         divides = not (plan.coupled_loss or self._node.wait_for_job().fails_on_parts)
         self._test = SplitTest(divides=divides, reads_denominator=has_one_pass)
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
+        if found.division is not Division.NOTHING and len(self._left_states.states) == 2:
+            found = found.narrow((yield from self._compare_left_states()))
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
             if seconds := (yield warm).seconds:
                 speed = warm.num_samples * self._progress.workers.ctx.num_workers / seconds
         self._node.set_finding(self._with_declarations(found), speed)
+
+    def _compare_left_states(self) -> Generator[Trial, StepOutcome, Sharing]:
+        assert self._whole is not None, "trials have left the states"
+        outcomes = []
+        for state in self._left_states.states:
+            trial = Trial(batches=self._whole.batches)
+            self._first_states[trial] = state
+            outcomes.append((yield trial))
+        if self._test.are_equal(*outcomes):
+            return Sharing()
+        reason = "each step writes values from its batch into the attached state, on which later losses depend"
+        return Sharing(division=Division.NOTHING, reason=reason)
 
     def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
         assert data.source is not None, "trials come from a loader"
@@ -164,17 +194,26 @@ class Verifier(LoopObserver):
             for part, batch in zip(trial.batches, whole, strict=True)
         ]
         if trial not in self._collated:
-            self._collated[trial] = collate(data.source, trial.batches, self._seed, has_constant_noise=True)
+            constant = CONSTANTS.get(trial.conditions, USUAL_CONSTANT)
+            self._collated[trial] = collate(
+                data.source, trial.batches, self._seed, has_constant_noise=True, constant=constant
+            )
         share = replace(self._progress.whole_batch(), is_whole=False)
         item = data.item(share, whole, microbatches, copy.deepcopy(self._collated[trial]), is_trial=True)
         self._is_in_part = trial.is_part
-        outcome = yield from self._run_extra_step(item, trial.conditions, self._seed)
+        outcome = yield from self._run_extra_step(item, trial.conditions, self._seed, trial)
         self._is_in_part = False
         return outcome
 
-    def _run_extra_step(self, item: _Item, conditions: Conditions, seed: int) -> Generator[_Item, None, StepOutcome]:
+    def _run_extra_step(
+        self, item: _Item, conditions: Conditions, seed: int, trial: Trial | None = None
+    ) -> Generator[_Item, None, StepOutcome]:
         step = self._extra_step = ExtraStep(self._progress, conditions, seed)
         plan = self._progress.plan
+        if trial is not None and trial in self._first_states:
+            self._left_states.load(self._first_states[trial])
+        elif self.is_first_test_due and conditions in CONSTANTS:
+            step.on_end = self._left_states.note
         try:
             yield item
         finally:
@@ -194,10 +233,14 @@ class Verifier(LoopObserver):
 
     def _with_declarations(self, found: Sharing) -> Sharing:
         plan = self._progress.plan
+        needs_scaling = found.division is Division.WHOLE or found.weighting is Weighting.SUM or found.min_part > 1
+        if needs_scaling and is_sharded(self._progress.model):  # over one worker, as for offloading
+            return Sharing(division=Division.NOTHING, reason="a sharded model is shared only if its loss is a mean")
         if found.division is Division.NOTHING or plan.coupled_loss:
             return found
         if plan.coupled_loss is False:
-            return Sharing(weightings=found.weightings if found.division is Division.PARTS else (Weighting.SAMPLES,))
+            weightings = found.weightings if found.division is Division.PARTS else (Weighting.SAMPLES,)
+            return Sharing(weightings=weightings, summed_values=found.summed_values)
         if not found.reason and found.division is Division.PARTS:
             return found
         reason = found.reason or FAILS_ON_PARTS.reason
@@ -222,9 +265,10 @@ class Verifier(LoopObserver):
             return item
         self._dispatcher.apply_last_mean()
         audit = self._audit = _Audit(step, step.share)
-        is_planning = self._node.is_main and self._progress.workers.ctx.rank == 0 and self._can_audit(work)
+        is_first_replica = self._progress.workers.ctx.rank == 0 or self._is_sharded
+        is_planning = self._node.is_main and is_first_replica and self._on_all_shards(self._can_audit(work))
         if is_planning:
-            item = data.with_batches(item, self._plan(audit, work, data))
+            item = self._try_to_plan(audit, work, item, data)
         audit.plan, audit.tensors = self._node.begin_audit(audit.plan, audit.tensors or {}) or (None, None)
         if is_planning and audit.plan is not None:
             audit.watch = WatchedStep(
@@ -236,14 +280,35 @@ class Verifier(LoopObserver):
                 is_extra=False,
                 is_paused=lambda: self._dispatcher.is_syncing,
             )
+            if self._is_sharded:  # hooks run in their order, and the strategy's may change a gradient
+                self._dispatcher.backward.remove()
+                self._dispatcher.backward.register()
         self._dispatcher.restart_timer()
         return item
+
+    def _on_all_shards(self, is_true: bool) -> bool:
+        """The workers of a sharded model can only run a pass together."""
+        return all(self._progress.workers.all_gather(is_true)) if self._is_sharded else is_true
 
     def _can_audit(self, work: StepWork) -> bool:
         """A library ends an epoch or the training after its last step, even if that is an extra one."""
         progress = self._progress
         is_last = progress.step + 1 == progress.length or (work.ends_epoch and progress.position.index > 0)
         return work.num_samples > 0 and self._is_step_plain() and not is_last
+
+    def _try_to_plan(self, audit: _Audit, work: StepWork, item: _Item, data: LoopData[_Item]) -> _Item:
+        """After an error the audit is postponed, and the main node trains on the batch that it has."""
+        try:
+            planned = data.with_batches(item, self._plan(audit, work, data))
+        except Exception as error:  # the script alone would neither load these rows again nor examine them
+            if not self._has_warned:
+                logger.warning("Other machines cannot help until a batch can be audited. That has raised %r", error)
+            self._has_warned = True
+            audit.plan = None
+        if self._on_all_shards(audit.plan is not None):
+            return planned
+        audit.plan, audit.tensors = None, None
+        return item
 
     def _plan(self, audit: _Audit, work: StepWork, data: LoopData[Any]) -> list[Any]:
         """Return this worker's batches, loaded as the other nodes will load them."""
@@ -257,7 +322,7 @@ class Verifier(LoopObserver):
         plan, audit.tensors = plan_audit(loads[0], loads[1], self._dispatcher.parameters)
         if self._must_send_weights():
             audit.tensors |= {
-                f"{_WEIGHT}{index}": each.detach() for index, each in enumerate(self._dispatcher.parameters)
+                f"{_WEIGHT}{index}": local_tensor(each) for index, each in enumerate(self._dispatcher.parameters)
             }
         described = [asdict(replace(each, samples=list(each.samples))) for each in positions]
         audit.plan = plan | {"seed": seed, "share": asdict(audit.share), "microbatches": described}
@@ -272,8 +337,8 @@ class Verifier(LoopObserver):
     @contextmanager
     def _main_weights(self, tensors: dict[str, Tensor]) -> Iterator[None]:
         """Use those that the main node has sent, if any. The strategy does not notice writes through `.data`."""
-        parameters = self._dispatcher.parameters if f"{_WEIGHT}0" in tensors else []
-        own = [parameter.detach().to("cpu", copy=True) for parameter in parameters]
+        parameters = [local_tensor(each) for each in self._dispatcher.parameters if f"{_WEIGHT}0" in tensors]
+        own = [parameter.to("cpu", copy=True) for parameter in parameters]
         try:
             for index, parameter in enumerate(parameters):
                 parameter.data.copy_(tensors[f"{_WEIGHT}{index}"])
@@ -294,7 +359,7 @@ class Verifier(LoopObserver):
         plan, audit.plan = audit.plan, None
         with self._main_weights(audit.tensors or {}):
             report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
-        if report.fault is None and self._repeats_split_test(data):
+        if report.fault is None and self._repeats_split_test():
             size = max(_MIN_TRIAL_SAMPLES, len(plan["microbatches"][0]["samples"]))
             report = replace(report, finding=(yield from self._repeat_split_test(data, work.batches, size)))
         audit.report = replace(report, usual_norm=self._test.usual_norm, usual_loss=self._test.usual_loss)
@@ -308,15 +373,17 @@ class Verifier(LoopObserver):
         seed = plan["seed"]
         share = BatchShare(**plan["share"])
         positions = [Microbatch(**each) for each in plan["microbatches"]]
-        if max(position for each in positions for position in each.samples) >= sum(map(len, batches)):
+        last = max(position for each in positions for position in each.samples)
+        if not self._on_all_shards(last < sum(map(len, batches))):
             return AuditReport(fault="its loader gives a smaller batch than the main node's")
         microbatches = _at_positions(batches, positions)
         collated = []
         if data.source is not None:
             collated = load_seeded(data.source, [each.samples for each in microbatches], seed)
-            if (fault := batch_fault(plan, collated)) is not None:
-                return AuditReport(fault=fault)
-        if not has_main_weights(plan, self._dispatcher.parameters):
+            fault = batch_fault(plan, collated)
+            if not self._on_all_shards(fault is None):
+                return AuditReport(fault=fault or "one of its workers gets another batch from the same rows")
+        if not self._on_all_shards(has_main_weights(plan, self._dispatcher.parameters)):
             return AuditReport()
 
         size = max(len(each.samples) for each in microbatches)
@@ -352,9 +419,9 @@ class Verifier(LoopObserver):
         is_sum = self.is_loss_summed or self._progress.plan.loss_reduction == "sum"
         return combine_parts(outcomes, by_denominator=self.weighting is Weighting.DENOMINATOR, has_summed_loss=is_sum)
 
-    def _repeats_split_test(self, data: LoopData[Any]) -> bool:
+    def _repeats_split_test(self) -> bool:
         record = self._node.record
-        if record is None or data.source is None or self._progress.step == 0:  # the first test had these weights
+        if record is None or not self._tests_split or self._progress.step == 0:  # the first test had these weights
             return False
         if len(record.members) == 1 or record.members[1].id != self._node.id:
             return False
@@ -412,8 +479,11 @@ class Verifier(LoopObserver):
         step = self._progress.open_step
         if step is None or not step.work.num_samples or self._is_alone:
             return
-        if self._node.is_main and self._progress.plan.dataset is not None:
-            self._watch_form(loss, is_tested=self._audit is not None, is_divided=not step.work.is_whole)
+        if self._node.is_main and self._tests_split:
+            if self._audit is not None:
+                self._loss_forms.add(loss)
+            elif not step.work.is_whole and self._loss_forms.add(loss):
+                self._node.request_audit()
         is_counted_here = self.weighting is Weighting.DENOMINATOR and step is not self._counted_step
         if is_counted_here and not step.work.is_whole and (count := loss_denominator(loss)) is not None:
             self._dispatcher.assign_weight(count / step.share.batch)
@@ -423,14 +493,23 @@ class Verifier(LoopObserver):
         record = self._node.record
         return record is None or (len(record.members) == 1 and len(record.main.shards) == 1)
 
-    def _watch_form(self, loss: Tensor, *, is_tested: bool, is_divided: bool) -> None:
-        """A term that a script adds after some epochs should not wait for the next repetition."""
-        if not (is_tested or is_divided) or len(self._loss_forms) == _MAX_LOSS_FORMS:
-            return
-        form = tuple(node.name() for node in scalar_nodes(loss))
-        if form not in self._loss_forms and not is_tested:
-            self._node.request_audit()
-        self._loss_forms.add(form)
+    def for_whole_batch(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of `AttachedJob.track`, with each sum over a part scaled to its whole batch."""
+        if isinstance(extra := self._dispatcher.shield, ExtraStep):
+            for name, value in values.items():
+                extra.values[name] += value.item() if isinstance(value, Tensor) else float(value)
+        progress = self._progress
+        if self._node.record is None or progress.open_step is None or not progress.batch_weight:
+            return values
+        fraction = progress.batch_weight * (len(progress.open_step.work.batches) or progress.plan.unit)
+        summed = self._node.record.sharing.summed_values
+        return {name: value / fraction if name in summed else value for name, value in values.items()}
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        audit = self._audit
+        if follow_late_options(self._node, self._dispatcher, optimizer, is_audit=audit is not None) and audit:
+            finding = (audit.report.finding or Sharing()).narrow(Sharing(sets_options_late=True))
+            audit.report = replace(audit.report, finding=finding)
 
     def after_update(self, optimizer: Optimizer) -> None:
         if self._audit is None or self._audit.watch is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import reprlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -27,10 +27,15 @@ _RESHAPING_NODES = ("ViewBackward", "SqueezeBackward", "StackBackward")
 
 @dataclass(frozen=True)
 class PartWeighting:
-    """How the losses of the parts of a global batch of `batch` samples combine, as the split test has found."""
+    """How the losses of the parts of a global batch of `batch` samples combine, as the split test has found.
+
+    Attributes:
+        on_loss: Called with each, as the task has returned it.
+    """
 
     weighting: Weighting
     batch: int
+    on_loss: Callable[[Tensor], None] | None = None
 
 
 _PART_WEIGHTING: ContextVar[PartWeighting | None] = ContextVar("part_weighting", default=None)
@@ -84,6 +89,8 @@ class BatchLoss:
         if mean.dim() > 0:
             mean = mean.reshape(())
         parts = _PART_WEIGHTING.get()
+        if parts is not None and parts.on_loss is not None:
+            parts.on_loss(mean)
         if parts is not None and parts.weighting is Weighting.SUM:
             return cls(mean * (parts.batch / batch.num_samples), batch.weight)
         if parts is not None and parts.weighting is Weighting.DENOMINATOR and count is None:

@@ -27,6 +27,7 @@ from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task.loss import PartWeighting, weighting_parts
 from geartrain.core.task.sharing import BY_SAMPLES, MIN_TESTED_SAMPLES, cheapest_weighting, declared_sharing
+from geartrain.core.task.verification.loss_forms import LossForms
 from geartrain.core.task.verification.split import MIN_PART_WITH_BATCH_NORM
 from geartrain.core.task_worker import TaskWorker
 from geartrain.core.training_step import ComputedGradients, HookedWorker
@@ -171,6 +172,7 @@ class ElasticWorkSource(WorkSource):
         self._node = ctx.elastic
         self._audit = TaskAudit(training.task, worker, self._node, ctx.seed) if isinstance(worker, TaskWorker) else None
         self._audit_report: tuple[int, AuditReport] | None = None  # with its step
+        self._loss_forms = LossForms()
         self._error: Exception | None = None
         worker.on_gradients = self._report_gradients
         worker.is_step_void = lambda: self._state.is_void
@@ -345,7 +347,7 @@ class ElasticWorkSource(WorkSource):
             self._phase = _Phase.COMPUTING
             try:
                 self._test_halved_microbatch()
-                with weighting_parts(PartWeighting(cheapest_weighting(self._sharing), self._batch)):
+                with weighting_parts(PartWeighting(cheapest_weighting(self._sharing), self._batch, self._on_loss)):
                     self._result = self._worker.step(self._add_lost_samples(batches))
                 self._phase = _Phase.UPDATED
                 return self._result
@@ -355,6 +357,15 @@ class ElasticWorkSource(WorkSource):
             # Outside of the handler, whose traceback keeps the activations allocated.
             self._worker.discard_gradients()
             self._select_samples()
+
+    def _on_loss(self, loss: Tensor) -> None:
+        """Ask for a repetition of the tests if the loss has changed since they last ran."""
+        record = self._record
+        is_watched = self._node.is_main and record.spec.is_audited and len(record.members) > 1
+        if not is_watched or record.sharing.division is not Division.PARTS or declared_sharing(self._task) is not None:
+            return
+        if self._loss_forms.add(loss) and not self._is_audit_step:
+            self._node.request_audit()
 
     def _test_halved_microbatch(self) -> None:
         """A main node that has trained alone, in a single pass, has had no reason to test its loss."""

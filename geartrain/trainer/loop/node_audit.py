@@ -62,6 +62,7 @@ class TaskAudit:
         self._split_test = SplitTest()
         self._size = 1  # of the main node's last pass
         self._max_size = math.inf
+        self._has_been_audited = False
 
     def branch_generators(self, salt: int) -> None:
         """Give the task's own generators other numbers than on other workers, unless they order the data."""
@@ -121,7 +122,8 @@ class TaskAudit:
         test.note(summary)
         finding = None
         member = record.members[1]
-        is_tester = member.id == self._node.id and member.is_verified  # a new node has just run its first test
+        is_tester = member.id == self._node.id and self._has_been_audited  # a new node has just run its first test
+        self._has_been_audited = True
         if (
             is_tester
             and batches[0].num_samples > 1

@@ -13,6 +13,7 @@ from tests.trainer.shared_job import (
     Model,
     Node,
     assert_same_parameters,
+    contrastive_loss,
     global_batches,
     make_task,
     mean_loss,
@@ -134,3 +135,23 @@ def noisy_loss(model, indices):
 def test_a_task_with_its_own_generator_gets_help(tmp_path):
     _, other = run_job(tmp_path, [Node(0.002), Node(0.002, joins_at=2)], noisy_loss, steps=STEPS)
     assert trained_samples(other) > BATCH
+
+
+class CountsSteps(Model):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("steps", torch.zeros(()))
+
+
+def count_step(model, step):
+    model.steps += 1
+
+
+def coupled_later(model, indices):
+    return mean_loss(model, indices) + (contrastive_loss(model, indices) if model.steps >= 5 else 0)
+
+
+def test_a_task_repeats_its_tests_when_its_loss_gains_a_term(tmp_path):
+    options = {"model": CountsSteps, "after_step": count_step}
+    _, other = run_job(tmp_path, [Node(0.002), Node(0.002)], coupled_later, options, min_nodes=2, steps=STEPS)
+    assert max(step for step, indices in other.passes if indices) in (5, 6)  # only that step was divided

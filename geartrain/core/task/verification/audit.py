@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.core.model.local_shards import local_tensor
 from geartrain.core.model.projection import project
 from geartrain.core.task.verification.fields import (
     differing_field,
@@ -24,7 +25,8 @@ def plan_audit(
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Return the arguments of `ElasticNode.begin_audit`, from two loads of the same rows with the same seed."""
     fields = repeatable_fields(summarize_fields(batches), summarize_fields(second_load))
-    return {"fields": fields, "weights": project(parameters).values}, unrepeatable_tensors(batches, fields)
+    weights = project(map(local_tensor, parameters)).values
+    return {"fields": fields, "weights": weights}, unrepeatable_tensors(batches, fields)
 
 
 def batch_fault(plan: Mapping[str, Any], batches: Any) -> str | None:
@@ -41,5 +43,5 @@ def batch_fault(plan: Mapping[str, Any], batches: Any) -> str | None:
 
 def has_main_weights(plan: Mapping[str, Any], parameters: Sequence[Tensor]) -> bool:
     """Return whether a comparison would be fair. Local steps and a delayed average leave each node its own weights."""
-    own = project(parameters)
+    own = project(map(local_tensor, parameters))
     return math.dist(own.values, plan["weights"]) <= _EQUAL_WEIGHTS * own.norm * math.sqrt(len(own.values))

@@ -16,11 +16,16 @@ from typing import Any
 import numpy as np
 
 from geartrain.core.task.own_generators import OwnGenerator, bit_generator_of
+from geartrain.core.task.verification.noise import USUAL_CONSTANT
 
 _MAX_CONSTANTS = 1_000_000
-_DOUBLE = 0.37
 _WORD = 0x50000002  # NumPy rejects a word whose low bits exceed a bound, or whose product with it has none
-_PYTHON_STATE = (3, (0xF9495568,) * 624 + (0,), None)  # it gives 0.37 until it has used up these words
+_NUMPY_RANGE = (0.16, 0.84)  # its normal distribution rejects what is outside
+_PYTHON_WORDS = {0.37: (0xF9495568,) * 2, 0.04: (0x654D479A,) * 2, 0.93: (0x791D4A55, 0xF9495568)}
+"""A Mersenne Twister whose state repeats one of these pairs gives constants, until it has used them up.
+
+`randint` rejects a high word only for some bounds. So that one is almost 1, which all reject, and a usual one follows.
+"""
 
 _CAPSULE_NAME = b"BitGenerator"
 _NextUint64 = ctypes.CFUNCTYPE(ctypes.c_uint64, ctypes.c_void_p)
@@ -42,20 +47,23 @@ class _ConstantBits(ctypes.Structure):
     def __init__(self) -> None:
         self._real = random.Random(0)
         self._remaining = 0
-        uint64 = _NextUint64(self._source(_WORD << 32 | _WORD, lambda: self._real.getrandbits(64)))
-        uint32 = _NextUint32(self._source(_WORD, lambda: self._real.getrandbits(32)))
-        super().__init__(None, uint64, uint32, _NextDouble(self._source(_DOUBLE, self._real.random)), uint64)
+        self._double = 0.0
+        uint64 = _NextUint64(self._source(lambda: _WORD << 32 | _WORD, lambda: self._real.getrandbits(64)))
+        uint32 = _NextUint32(self._source(lambda: _WORD, lambda: self._real.getrandbits(32)))
+        double = _NextDouble(self._source(lambda: self._double, self._real.random))
+        super().__init__(None, uint64, uint32, double, uint64)
         signature = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
         self.capsule = signature(("PyCapsule_New", ctypes.pythonapi))(ctypes.addressof(self), _CAPSULE_NAME, None)
 
-    def restart(self) -> None:
+    def restart(self, constant: float) -> None:
+        self._double = float(np.clip(constant, *_NUMPY_RANGE))
         self._real.seed(0)
         self._remaining = _MAX_CONSTANTS
 
-    def _source(self, constant: float, draw: Callable[[], float]) -> Callable[[Any], float]:
+    def _source(self, constant: Callable[[], float], draw: Callable[[], float]) -> Callable[[Any], float]:
         def next_value(state: Any) -> float:
             self._remaining -= 1
-            return constant if self._remaining >= 0 else draw()
+            return constant() if self._remaining >= 0 else draw()
 
         return next_value
 
@@ -84,7 +92,7 @@ class _StandIn(np.random.MT19937):
 
 
 @contextmanager
-def constant_draws(own: Sequence[OwnGenerator]) -> Iterator[None]:
+def constant_draws(own: Sequence[OwnGenerator], constant: float = USUAL_CONSTANT) -> Iterator[None]:
     """Apply that to the global generators and to `own`. The caller restores their states.
 
     Example:
@@ -92,13 +100,14 @@ def constant_draws(own: Sequence[OwnGenerator]) -> Iterator[None]:
         ...     np.random.random(2)
         array([0.37, 0.37])
     """
-    _constant_bits().restart()
-    random.setstate(_PYTHON_STATE)
+    _constant_bits().restart(constant)
+    python_state = (3, _PYTHON_WORDS[constant] * 312 + (0,), None)
+    random.setstate(python_state)
     with ExitStack() as stack:
         generator: Any
         for generator in (np.random.random.__self__, *(each.generator for each in own)):  # type: ignore[attr-defined]
             if isinstance(generator, random.Random):
-                generator.setstate(_PYTHON_STATE)
+                generator.setstate(python_state)
             elif isinstance(generator, np.random.Generator | np.random.RandomState):
                 base = np.random.Generator if isinstance(generator, np.random.Generator) else np.random.RandomState
                 original = bit_generator_of(generator)

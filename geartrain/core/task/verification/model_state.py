@@ -19,13 +19,14 @@ class WrittenState:
     Let a `NoiseMode` call `before_write`. Unlike a version counter, it also sees writes through `.data`.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, has_parameters: bool = True) -> None:
         self._slots: dict[str, tuple[nn.Module, str, Tensor, Tensor]] = {}  # with the tensor, and an alias of its data
         self._names_by_storage = defaultdict[int, list[str]](list)
         self._copies: dict[str, Tensor] = {}
         for prefix, module in model.named_modules():
             buffers = [each for each in module.named_buffers(recurse=False) if is_persistent_buffer(module, each[0])]
-            for attribute, tensor in [*module.named_parameters(recurse=False), *buffers]:
+            parameters = module.named_parameters(recurse=False) if has_parameters else ()
+            for attribute, tensor in [*parameters, *buffers]:
                 if (storage := _storage(tensor)) is None:
                     continue
                 name = f"{prefix}.{attribute}".lstrip(".")

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -22,7 +23,7 @@ from geartrain.common.torch_compat.modules import mutated_arguments
 
 aten = torch.ops.aten
 
-_CONSTANT = 0.37  # in the range of every distribution, and special in none
+USUAL_CONSTANT = 0.37  # in the range of every distribution, and special in none
 _DROPOUT_ARGUMENTS = ("dropout_p", "dropout")  # fused attention and recurrent layers draw their masks themselves
 
 
@@ -36,6 +37,7 @@ class NoiseMode(DispatchMode):
         has_16_bits: Whether the step has rounded its values more than float32 does.
         has_noise: Whether it has drawn any random tensor besides those of dropout.
         on_write: Called with each tensor that an operator is about to change.
+        free_memory: Called if an operator lacks memory. Returns whether it should try again.
     """
 
     supports_higher_order_operators = True
@@ -46,12 +48,21 @@ class NoiseMode(DispatchMode):
         self.has_16_bits = False
         self.has_noise = False
         self.on_write: Callable[[Tensor], None] = lambda tensor: None
+        self.free_memory: Callable[[], bool] = lambda: False
         self._mask: tuple[Tensor, float, Tensor, bool] | None = None  # with what to undo if it is dropout's
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if self._is_paused() or not hasattr(op, "tags"):
             return op(*args, **kwargs)
+        try:
+            return self._run(op, args, kwargs)
+        except torch.OutOfMemoryError:
+            if not self.free_memory():
+                raise
+        return self._run(op, args, kwargs)
+
+    def _run(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         for value in mutated_arguments(op, args, kwargs):
             for tensor in value if isinstance(value, list | tuple) else [value]:
                 if isinstance(tensor, Tensor):
@@ -116,6 +127,10 @@ class ConstantNoise(NoiseMode):
         tensor([0.3700, 0.3700])
     """
 
+    def __init__(self, is_paused: Callable[[], bool] = lambda: False, constant: float = USUAL_CONSTANT) -> None:
+        super().__init__(is_paused)
+        self._constant = constant
+
     def _replace(self, result: Tensor, op: Any, args: Any, kwargs: dict[str, Any]) -> None:
         name = op.overloadpacket.__name__
         if name == "randperm":  # not the identity, which would hide that mixup couples the samples
@@ -129,11 +144,11 @@ class ConstantNoise(NoiseMode):
         elif name.startswith(("randint", "random")):
             bounds = [value for value in args if isinstance(value, int)]
             low, high = [0, 1, *bounds][-2:] if len(bounds) != 1 else (0, bounds[0])
-            result.fill_(low + int(_CONSTANT * (high - low)))
+            result.fill_(low + int(self._constant * (high - low)))
         elif name == "normal" and isinstance(args[0], Tensor):
-            result.copy_(args[0] + _CONSTANT * args[1] if len(args) > 1 else args[0])
+            result.copy_(args[0] + self._constant * args[1] if len(args) > 1 else args[0])
         else:
-            result.fill_(_CONSTANT)
+            result.fill_(self._constant)
 
 
 class PortableNoise(NoiseMode):
@@ -152,8 +167,10 @@ class PortableNoise(NoiseMode):
         return (is_on_cpu and seed in self._fresh_seeds) or super()._keeps(generator)
 
     def _replace(self, result: Tensor, op: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        args, kwargs = tree_map(_portable_argument, (args, kwargs))
-        result.copy_(op(*args, **kwargs))
+        # An operator that no CPU has keeps its own numbers. The audit then fails, but not the main node's step.
+        with suppress(RuntimeError):
+            args, kwargs = tree_map(_portable_argument, (args, kwargs))
+            result.copy_(op(*args, **kwargs))
 
 
 def _portable_argument(value: Any) -> Any:

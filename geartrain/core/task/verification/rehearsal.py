@@ -2,9 +2,10 @@
 
     PLAIN       as in training. It compiles the model, and shows the loss that training will have
     CONSTANT    for the split test: constant noise, no autocast, and batch norm in evaluation mode
+    LOW, HIGH   the same with other constants, for what a step does only by chance, such as mixup
     PORTABLE    for the audit: noise that another node can repeat
 
-A compiled model runs eagerly under the last two. It would otherwise stay uncompiled for good.
+A compiled model runs eagerly under all but the first. It would otherwise stay uncompiled for good.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ import torch
 from torch import nn
 
 from geartrain.common.sharing import StepSummary
+from geartrain.core.model.local_shards import is_dtensor
 from geartrain.core.task.own_generators import OwnGenerator, fork_generators
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.verification.constant_draws import constant_draws
 from geartrain.core.task.verification.model_state import WrittenState
-from geartrain.core.task.verification.noise import ConstantNoise, NoiseMode, PortableNoise
+from geartrain.core.task.verification.noise import USUAL_CONSTANT, ConstantNoise, NoiseMode, PortableNoise
 from geartrain.core.task.verification.recorder import StepRecorder
+from geartrain.core.task.verification.spill import SavedTensors
 
 _BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 _AUTOCAST_DEVICES = ("cpu", "cuda", "mps", "xpu")
@@ -36,7 +39,12 @@ class Conditions(enum.Enum):
 
     PLAIN = enum.auto()
     CONSTANT = enum.auto()
+    LOW = enum.auto()
+    HIGH = enum.auto()
     PORTABLE = enum.auto()
+
+
+CONSTANTS = {Conditions.CONSTANT: USUAL_CONSTANT, Conditions.LOW: 0.04, Conditions.HIGH: 0.93}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +59,7 @@ class StepOutcome:
         has_batch_norm: Whether any such layer was called in training mode.
         seconds: See `StepRecorder`. Only under plain conditions is it close to the time of a real step.
         weight: The items that the loop has reported for it. None stands for its samples.
+        values: The sums of what the loop has tracked in it, by name.
     """
 
     summary: StepSummary | None
@@ -60,6 +69,7 @@ class StepOutcome:
     has_batch_norm: bool = False
     seconds: float = 0.0
     weight: float | None = None
+    values: dict[str, float] = field(default_factory=dict)
 
 
 class WatchedStep:
@@ -88,8 +98,10 @@ class WatchedStep:
         is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._has_batch_norm = False
-        self._noise: NoiseMode = (ConstantNoise if conditions is Conditions.CONSTANT else PortableNoise)(is_paused)
-        self._state = WrittenState(model) if is_extra else None
+        constant = CONSTANTS.get(conditions)
+        self._noise: NoiseMode = PortableNoise(is_paused) if constant is None else ConstantNoise(is_paused, constant)
+        # FSDP replaces a module's parameters in every pass.
+        self._state = WrittenState(model, has_parameters=not any(map(is_dtensor, parameters))) if is_extra else None
         if self._state is not None:
             self._noise.on_write = self._state.before_write
         with ExitStack() as stack:
@@ -99,12 +111,16 @@ class WatchedStep:
             # A `NoiseMode` replaces what PyTorch's generators give, in a way that any device can repeat.
             generators = [each for each in generators if not isinstance(each.generator, torch.Generator)]
             stack.enter_context(fork_generators(generators, seed))
-            if conditions is Conditions.CONSTANT:
-                stack.enter_context(constant_draws(generators))
+            if constant is not None:
+                stack.enter_context(constant_draws(generators, constant))
                 stack.enter_context(_without_autocast())
                 self._freeze_batch_norms(model, stack)
             if conditions is not Conditions.PLAIN:
                 stack.enter_context(_EAGER.needed())
+                if not all(parameter.is_cpu for parameter in parameters):
+                    saved = SavedTensors()
+                    stack.enter_context(saved.following())
+                    self._noise.free_memory = saved.spill
                 stack.enter_context(self._noise)
             elif self._state is not None:
                 self._state.copy_buffers()

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from geartrain.common.sharing import Division, Sharing, StepSummary, Weighting, rounding_floor
-from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome
+from geartrain.core.task.verification.rehearsal import CONSTANTS, Conditions, StepOutcome
 
 NUM_TESTED_BATCHES = 6
 """One is not enough: its classes, for example, may be balanced by chance."""
@@ -78,7 +78,7 @@ class SplitTest:
             if index == 0:  # the graph of a compiled loss hides its denominator
                 plain = yield Trial(batches=batches, conditions=Conditions.PLAIN)
                 self._can_read_denominator &= plain.denominator is not None
-            trial = Trial(batches=batches)
+            trial = Trial(batches=batches, conditions=list(CONSTANTS)[index % len(CONSTANTS)])
             whole = yield trial
             self.note(whole.summary)
             if _is_usable(whole):
@@ -108,7 +108,7 @@ class SplitTest:
         pairs = [(batch[: _cut(len(batch))], batch[_cut(len(batch)) :]) for batch in trial.batches]
         parts = []
         for batches in zip(*pairs, strict=True):
-            part = Trial(batches=batches, is_part=True)
+            part = Trial(batches=batches, conditions=trial.conditions, is_part=True)
             outcome = yield part
             if (state := _compare_state(whole, outcome)).division is Division.NOTHING:
                 return state
@@ -126,10 +126,11 @@ class SplitTest:
         if not weightings:
             reason = f"dividing a batch changes its gradient by {_percent(min(errors.values()))}"
             return Sharing(division=Division.WHOLE, weightings=(), reason=reason)
+        sharing = Sharing(weightings=weightings, summed_values=_summed_values(whole, [each for _, each in parts]))
         if whole.has_batch_norm:
             reason = f"with batch norm, each node needs at least {MIN_PART_WITH_BATCH_NORM} samples of a batch"
-            return Sharing(weightings=weightings, min_part=MIN_PART_WITH_BATCH_NORM, reason=reason)
-        return Sharing(weightings=weightings)
+            return replace(sharing, min_part=MIN_PART_WITH_BATCH_NORM, reason=reason)
+        return sharing
 
     def _weights(self, weighting: Weighting, parts: Sequence[tuple[Trial, StepOutcome]]) -> list[float] | None:
         if weighting is Weighting.SUM:
@@ -152,6 +153,12 @@ class SplitTest:
                     difference -= weight * np.array(part.projections)
         error = float(np.linalg.norm(difference)) / rounding_floor(whole.norm, self.usual_norm)
         return error if math.isfinite(error) else math.inf
+
+    def are_equal(self, first: StepOutcome, second: StepOutcome) -> bool:
+        """Return whether two trials have the same gradient. That is assumed if the first has none to compare."""
+        if first.summary is None or not _is_usable(first):
+            return True
+        return self._error(first.summary, [second.summary], [1.0]) <= _LIMIT
 
     def _compare_repetition(self, first: StepOutcome, again: StepOutcome) -> Sharing:
         assert first.summary is not None
@@ -188,6 +195,16 @@ def combine_parts(
         loss=sum(losses) if has_summed_loss else float(np.average(losses, weights=weights)),
         has_16_bits=any(summary.has_16_bits for summary in summaries),
     )
+
+
+def _summed_values(whole: StepOutcome, parts: Sequence[StepOutcome]) -> tuple[str, ...]:
+    """With a part of 0, a maximum or a mean over tokens would add up too."""
+    names = []
+    for name, total in whole.values.items():
+        values = [part.values.get(name, 0.0) for part in parts]
+        if all(values) and math.isclose(sum(values), total, rel_tol=_LIMIT):
+            names.append(name)
+    return tuple(names)
 
 
 def _is_usable(outcome: StepOutcome) -> bool:

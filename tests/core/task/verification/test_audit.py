@@ -11,6 +11,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from geartrain.common.sharing import AuditReport, audit_difference
+from geartrain.core.task.verification import noise, recorder
 from geartrain.core.task.verification.fields import (
     differing_field,
     repeatable_fields,
@@ -65,6 +66,17 @@ def test_faults_show():
     assert difference(summarize(model)) > 1
 
 
+def test_a_loss_after_the_first_update_does_not_count():
+    model = nn.Linear(1, 1)
+    step = WatchedStep(model, list(model.parameters()), Conditions.PORTABLE, seed=0)
+    loss = model(torch.ones(1)).sum()
+    step.recorder.observe(loss)
+    loss.backward()
+    step.recorder.close()
+    step.recorder.observe(torch.ones(()))  # such as that of a GAN's generator
+    assert step.end().summary.loss == loss.item()
+
+
 def test_dropout_draws_nothing_on_any_path():
     def after(dropout):
         torch.manual_seed(0)
@@ -90,6 +102,17 @@ def test_a_generator_that_the_step_seeds_keeps_its_numbers():
 def test_a_mask_of_the_script_stays_random():
     with PortableNoise():
         assert set(torch.empty(100).bernoulli_(0.5).tolist()) == {0, 1}
+
+
+def test_an_error_in_our_part_of_the_main_nodes_step_only_spoils_the_audit(monkeypatch):
+    def fail(*args):
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr(noise, "_portable_argument", fail)
+    monkeypatch.setattr(recorder, "project", fail)
+    model = make_model()
+    assert summarize(model) is None
+    assert all(parameter.grad.any() for parameter in model[0].parameters())
 
 
 Pair = collections.namedtuple("Pair", "clean noisy")

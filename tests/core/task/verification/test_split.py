@@ -90,6 +90,21 @@ def mixup(model, x, y):
     return cross_entropy(model, 0.7 * x + 0.3 * x[torch.randperm(len(x))], y)
 
 
+def rare_mixup(model, x, y):
+    return (mixup if np.random.rand() < 0.2 and random.random() < 0.1 else cross_entropy)(model, x, y)
+
+
+def usual_mixup(model, x, y):
+    return (mixup if random.random() > 0.5 and torch.rand(()) > 0.5 else cross_entropy)(model, x, y)
+
+
+def with_numpy_noise(model, x, y):
+    steps = torch.tensor(
+        np.random.randint(1, 1000, (len(x), 1)) * [[random.random() * random.randint(1, 2)] for _ in x]
+    )
+    return cross_entropy(model, x + (torch.tensor(np.random.randn(*x.shape)) * steps / 1000).float(), y)
+
+
 def sum_with_penalty(model, x, y):
     return F.cross_entropy(model(x), y, reduction="sum") + model.head.weight.square().sum()
 
@@ -135,6 +150,7 @@ CLASS_WEIGHTS = torch.tensor([1.0, 5.0, 0.2])
         (masked_mean, Weighting.DENOMINATOR),
         (under_autocast, Weighting.DENOMINATOR),
         (with_noise, Weighting.DENOMINATOR),
+        (with_numpy_noise, Weighting.DENOMINATOR),
         (count_calls, Weighting.DENOMINATOR),
     ],
 )
@@ -143,7 +159,9 @@ def test_finds_the_weighting_of_a_divisible_loss(loss_of, weighting):
     assert (sharing.division, sharing.weighting, sharing.min_part) == (Division.PARTS, weighting, 1)
 
 
-@pytest.mark.parametrize("loss_of", [dice, in_batch_negatives, centered_reward, mixup, sum_with_penalty])
+@pytest.mark.parametrize(
+    "loss_of", [dice, in_batch_negatives, centered_reward, mixup, rare_mixup, usual_mixup, sum_with_penalty]
+)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_coupled_loss_keeps_its_batches_whole(loss_of, dtype):
     torch.manual_seed(0)
