@@ -17,7 +17,7 @@ from torch import Tensor
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.position import reseed
-from geartrain.attach.data.work_split import BatchShare
+from geartrain.attach.data.work_split import BatchShare, StepDivision
 from geartrain.attach.elastic.device_room import check_room_for_buffers
 from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
@@ -193,7 +193,8 @@ class ElasticSteps:
         record = self._node.record
         assert record is not None, "this node has been a member"
         self._whole_step = self._share(record, range(self._progress.plan.batch or 0), is_whole=assignment.is_whole)
-        return self._share(record, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
+        share = self._share(record, range(assignment.start, assignment.stop), is_whole=assignment.is_whole)
+        return replace(share, division=_division(record, assignment.step))
 
     def _void_step(self) -> None:
         """Let the script finish this iteration without effect, and then give it the same step with a new share."""
@@ -230,11 +231,15 @@ class ElasticSteps:
         if record.sharing.min_part > 1 and not self.total_local_samples:
             fractions = [min_divided_share(record, each) / len(each.share) for each in record.members if each.share]
             min_divided_step = math.ceil(whole.batch * min(1, max(fractions, default=0)))
+        pair = 2 * self._progress.plan.unit
+        sizes = [size for turn in record.plan.turns for size in turn if size]
+        has_odd_parts = record.plan.allows_odd_parts and whole.batch % pair == 0 and min(sizes, default=0) >= pair
         return replace(
             whole,
             start=positions.start,
             stop=positions.stop,
-            keeps_pairs=all(member.stop % (2 * self._progress.plan.unit) == 0 for member in record.members),
+            keeps_pairs=has_odd_parts or all(size % pair == 0 for size in sizes),
+            divides_pairs_of=(self._progress.plan.loader_batch or 0) if has_odd_parts else 0,
             min_divided_step=min_divided_step,
         )
 
@@ -267,7 +272,8 @@ class ElasticSteps:
             return step.share
         number = step.number + steps_ahead
         record = self._node.record.at_step(number)
-        return self._share(record, record.share(self._node.id, number), is_whole=record.are_shares_whole)
+        share = self._share(record, record.share(self._node.id, number), is_whole=record.are_shares_whole)
+        return replace(share, division=_division(record, number))
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         self._loop.count_work(work, replaced)
@@ -395,3 +401,12 @@ class ElasticSteps:
             self._signals.close()
         if self._has_begun:  # otherwise a library may attach again
             end_training(self._ctx, error, is_finished=self._node.final_step is not None)
+
+
+def _division(record: JobRecord, step: int) -> StepDivision | None:
+    plan = record.plan
+    if not plan.weights:
+        return None
+    return StepDivision(
+        stops=plan.stops(step), weights=plan.weights, is_whole=plan.is_whole, moves_pairs=not plan.allows_odd_parts
+    )

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource, StepSamples, order_checksum
@@ -407,9 +407,19 @@ class ShardedLoader:
             step = next(steps, None)
             if step is None:
                 return None
-            return step, self._split(step.batches, share)
+            if share.division is None and not step.moved:
+                return step, self._split(step.batches, share)
+            from geartrain.attach.data.lengths import arrange_step  # only several nodes need it
+
+            return arrange_step(step, share, self._split, self._read_lengths)
 
         return _Reader(self._source, steps, take_step, self._driver.planned_share)
+
+    @cached_property
+    def _read_lengths(self) -> Callable[[Sequence[Any]], list[int]] | None:
+        from geartrain.attach.data.lengths import length_reader
+
+        return length_reader(self._source)
 
     def _advance(self, samples: StepSamples) -> None:
         if samples.next_order is None:

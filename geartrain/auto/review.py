@@ -17,13 +17,14 @@ from statistics import fmean, median_low
 
 from geartrain.auto import rule
 from geartrain.auto.local_steps import suggest_local_steps
-from geartrain.auto.round_times import WARM_STEPS, RoundTimes
+from geartrain.auto.round_times import RoundTimes
 from geartrain.auto.table import CodecRates, Gradients, StepModel, TableRow
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.common.units import format_time
 from geartrain.core.strategy import Strategy
 from geartrain.elastic.admission import MemberTimes, can_take_batch, compute_seconds, shares_one_dataset
-from geartrain.elastic.shares import WAIT_PER_TRIAL_COST
+from geartrain.elastic.record_shares import planned_seconds
+from geartrain.elastic.shares import WAIT_PER_TRIAL_COST, WARM_STEPS
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,8 @@ _STEPS_TO_LEAVE = 2
 _MIN_ASSUMED_STEPS = 100
 _CLEAR_GAIN = 1.05
 _MAX_SLOWDOWN = 20  # A longer wait does not come from the bytes.
+_SLOW_LINK_FACTOR = 3
+_STALLED_COMPUTE_FACTOR = 2
 _GRADIENTS_IN_FREE_MEMORY = 6  # the gradients, two moments, the two copies of look-ahead, and a margin
 _GRADIENTS_PER_DOWNLOAD = 3  # the weights and two moments
 
@@ -176,6 +179,10 @@ class JobReview:
         self, record: JobRecord, model: StepModel, row: TableRow, final_rows: Sequence[TableRow]
     ) -> Decision:
         """Judge the members by the best of `final_rows`, since they may have to wait for look-ahead."""
+        if all(member.speed for member in record.members) and (
+            model.compute > _STALLED_COMPUTE_FACTOR * planned_seconds(record)
+        ):  # A member has slowed down, and its new share is the remedy. These steps say nothing about the others.
+            return Decision()
         steps = [step.seconds for step in self._times.steps]
         alone = self._member_times.seconds_alone(record)
         predicted = min(map(model.seconds, final_rows))
@@ -190,7 +197,9 @@ class JobReview:
         recalled = self._member_times.add(self._members, seconds)
         if not shares_one_dataset(record) or not self._members.isdisjoint(record.standby):
             return Decision(recalled=recalled)
-        fewer = _predict_fewer_nodes(record, model, final_rows, max(0.0, rest))
+        suspects = _with_slowed_links(record) if model.slowdown > 1 or model.extra_latency else frozenset()
+        self._member_times.forget(suspects)
+        fewer = _predict_fewer_nodes(record, model, final_rows, max(0.0, rest), suspects)
         best, seconds_without = self._member_times.best_subset(record, fewer)
         self._hint(record, model, step, min(seconds, seconds_without))
         if not can_take_batch(record, best):
@@ -287,21 +296,33 @@ def _decide(row: TableRow, model: StepModel) -> Decision:
     return Decision(exchange=row.exchange(model.gradients.num_bytes), reason=reason)
 
 
+def _with_slowed_links(record: JobRecord) -> frozenset[str]:
+    """Return the members that lately receive far more slowly than another. All wait for them alike."""
+    rates = {member.id: member.recent_rate for member in record.members[1:] if member.recent_rate}
+    return frozenset(node_id for node_id, rate in rates.items() if _SLOW_LINK_FACTOR * rate < max(rates.values()))
+
+
 def _predict_fewer_nodes(
-    record: JobRecord, model: StepModel, rows: Sequence[TableRow], rest: float
+    record: JobRecord, model: StepModel, rows: Sequence[TableRow], rest: float, suspects: frozenset[str]
 ) -> dict[frozenset[str], float]:
-    """Return the best smaller set of each size, with its seconds: without the slowest nodes, or the slowest links."""
+    """Return the best smaller set of each size, with its seconds: without the slowest nodes, or the slowest links.
+
+    Args:
+        suspects: The members to blame for rounds that wait longer than their measured links explain, if that is known.
+    """
+    if suspects:
+        model = replace(model, slowdown=1.0, extra_latency=0.0)
 
     def seconds(members: Sequence[Member]) -> float:
         compute = max(model.compute, compute_seconds(record, members) or 0.0)
         fewer = replace(model, members=members, compute=compute)
         return min(map(fewer.seconds, rows)) + rest
 
-    others = record.members[1:]
+    others = [member for member in record.members[1:] if member.id not in suspects]
     by_speed = sorted(others, key=lambda member: member.speed or 0.0, reverse=True)
     by_link = sorted(others, key=lambda member: member.link.bytes_per_second if member.link else 0.0, reverse=True)
     predictions = {}
-    for count in range(1, len(others)):
+    for count in range(1, len(others) + bool(suspects)):
         best = min(((record.main, *order[:count]) for order in (by_speed, by_link)), key=seconds)
         predictions[frozenset(member.id for member in best)] = seconds(best)
     return predictions

@@ -6,9 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from geartrain.common.job_record import JobRecord
-
-WARM_STEPS = 20
-"""Fewer steps say little, since their samples may be long, and a new node's share may not yet suit it."""
+from geartrain.elastic.shares import WARM_STEPS
 
 _MIN_SLOW_STEPS = 3
 _LONG_WAIT_SECONDS = 30.0

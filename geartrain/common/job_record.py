@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from enum import StrEnum
 from typing import Annotated, Any, Literal, Self
@@ -55,7 +56,9 @@ class JobSpec(Message):
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
         is_audited: Whether a node needs an audit before it gets a share.
-        fails_on_parts: Whether the first test of a node has ended its script. Later ones divide no batch.
+        fails_on_parts, fails_on_odd_parts: Whether such a part has ended the script of a node in its first test.
+            Later tests leave them out.
+        exchanges_every_step: Only then are shares planned for each step. It is not compared.
         settings: Further options of the main node that the others take over, so they are not compared.
     """
 
@@ -73,6 +76,8 @@ class JobSpec(Message):
     repeats_steps: bool = False
     is_audited: bool = False
     fails_on_parts: bool = False
+    fails_on_odd_parts: bool = False
+    exchanges_every_step: bool = False
     settings: dict[str, JsonValue] = {}
 
 
@@ -213,11 +218,13 @@ class Member(Message):
         data_id: Identifies its own data, also in a later launch. The job keeps its position under this name.
         needs_final_model: False if `geartrain join` has started it, and will discard its results.
         prefetch_steps: For how many steps its loader reads ahead, and so needs to know its share in advance.
-        start, stop: Its range of each global batch. If that is empty, it only follows the exchanges.
-        next_start, next_stop: The same from `JobRecord.next_shares_step` on.
+        start, stop: Its range of the batch of the record's step. If that is empty, it only follows the exchanges.
+        timed_steps: The steps in which it has had a share since it last joined.
         strikes: The number of consecutive rounds in which its contribution was rejected.
         is_muted: Whether it must give its contribution to this round a weight of zero.
         link: Its link to the main node, which `auto` measures when it joins.
+        recent_rate: The bytes per second at which the main node's long messages have lately reached it. Only
+            `JobAdapter.review` gets it.
         finding: What its tests before it joined allow, if it has run any.
         tested_speed: Its `speed` in those tests, which is too rough for a share.
         is_verified: False while it must pass an audit before it gets a share.
@@ -240,24 +247,56 @@ class Member(Message):
     prefetch_steps: NonNegativeInt = 0
     start: NonNegativeInt = 0
     stop: NonNegativeInt = 0
-    next_start: NonNegativeInt = 0
-    next_stop: NonNegativeInt = 0
+    timed_steps: NonNegativeInt = 0
     strikes: NonNegativeInt = 0
     is_muted: bool = False
     link: LinkRate | None = None
+    recent_rate: PositiveFloat | None = None
     finding: Sharing | None = None
     tested_speed: PositiveFloat | None = None
     is_verified: bool = True
 
     @property
     def share(self) -> range:
-        """Its positions in each global batch."""
+        """Its positions in the global batch of the record's step."""
         return range(self.start, self.stop)
 
-    @property
-    def next_share(self) -> range:
-        """Its positions after the planned change of the shares. Empty if there is none."""
-        return range(self.next_start, self.next_stop)
+
+class SharePlan(Message):
+    """How the members divide each step. It stays as it is when one is lost, so all agree on where its samples are.
+
+    Attributes:
+        node_ids: In the order of their ranges. That of a node which is no longer a member is empty.
+        turns: The sizes of those ranges, for a cycle of steps. A node has samples in all of them or in none.
+        weights: The proportions in which the nodes take a step's tokens. Empty if its samples must keep their order.
+        allows_odd_parts: See `Sharing`.
+        is_whole: Whether the ranges consist of whole micro-batches, which no worker may then divide.
+    """
+
+    node_ids: tuple[str, ...] = ()
+    turns: Annotated[tuple[tuple[NonNegativeInt, ...], ...], Field(min_length=1)] = ((),)
+    weights: tuple[float, ...] = ()
+    allows_odd_parts: bool = False
+    is_whole: bool = False
+
+    def stops(self, step: int) -> tuple[int, ...]:
+        """Return where each range ends in the batch of `step`."""
+        return tuple(itertools.accumulate(self.turns[step % len(self.turns)]))
+
+    def share(self, node_id: str, step: int) -> range:
+        """Return a node's positions in the batch of `step`."""
+        if node_id not in self.node_ids:
+            return range(0)
+        index = self.node_ids.index(node_id)
+        return range(*(0, *self.stops(step))[index : index + 2])
+
+    def sizes(self, node_id: str) -> list[int]:
+        """Return a node's number of samples in each step of the cycle."""
+        return [len(self.share(node_id, step)) for step in range(len(self.turns))]
+
+    def without(self, node_id: str) -> SharePlan:
+        """Return the plan in which nobody has that node's ranges."""
+        return self.replace(node_ids=tuple("" if each == node_id else each for each in self.node_ids))
 
 
 class Event(Message):
@@ -312,9 +351,8 @@ class JobRecord(Message):
         step: The steps that are complete once that commit is applied, and so the position in the data. The members'
             shares apply from this step on.
         is_delayed: Whether members may have begun that step before they learn of the commit, as with look-ahead.
-        are_shares_whole: Whether those consist of whole micro-batches, which no worker may then divide.
-        next_shares_step: The step from which their next shares apply, if a change is planned.
-        are_next_shares_whole: The same for those.
+        plan: Gives their shares of each step.
+        next_plan, next_shares_step: Its successor, if there is one, and the step from which that applies.
         exchange_change: The latest change of the strategy, which may lie ahead.
         imbalanced_since: The step since which other shares would have been clearly faster, if they would.
         sharing: What all tests so far allow. The shares follow it.
@@ -350,9 +388,9 @@ class JobRecord(Message):
     num_commits: NonNegativeInt = 0
     step: NonNegativeInt = 0
     is_delayed: bool = False
-    are_shares_whole: bool = False
+    plan: SharePlan = SharePlan()
+    next_plan: SharePlan | None = None
     next_shares_step: NonNegativeInt | None = None
-    are_next_shares_whole: bool = False
     exchange_change: ExchangeChange | None = None
     imbalanced_since: NonNegativeInt | None = None
     sharing: Sharing = Sharing()
@@ -399,6 +437,11 @@ class JobRecord(Message):
         return self.phase in (JobPhase.FINISHED, JobPhase.STOPPED)
 
     @property
+    def are_shares_whole(self) -> bool:
+        """See `SharePlan.is_whole`."""
+        return self.plan.is_whole
+
+    @property
     def open_step(self) -> int:
         """The first step that no member can have begun before the last commit. Decisions apply from there on."""
         return self.step + self.is_delayed
@@ -420,12 +463,21 @@ class JobRecord(Message):
         if change is not None and step >= change.step and self.spec.strategy != change.strategy:
             spec = self.spec.replace(strategy=change.strategy, repeats_steps=change.repeats_steps)
             return self.replace(spec=spec).at_step(step)
-        if self.next_shares_step is None or step < self.next_shares_step:
+        record = self
+        if self.next_shares_step is not None and step >= self.next_shares_step:
+            record = self.replace(plan=self.next_plan, next_plan=None, next_shares_step=None)
+        elif len(self.plan.turns) == 1:
             return self
         members = []
         for member in self.members:
-            members.append(member.replace(start=member.next_start, stop=member.next_stop, next_start=0, next_stop=0))
-        return self.replace(members=tuple(members), are_shares_whole=self.are_next_shares_whole, next_shares_step=None)
+            share = record.plan.share(member.id, step)
+            members.append(member.replace(start=share.start, stop=share.stop))
+        return record.replace(members=tuple(members))
+
+    def mean_share(self, member: Member) -> float:
+        """Return a member's mean number of samples in a step, by the newest plan."""
+        plan = self.next_plan or self.plan
+        return sum(plan.sizes(member.id)) / len(plan.turns) if plan.node_ids else len(member.share)
 
     def share(self, node_id: str, step: int) -> range:
         """Return a node's positions in the global batch of `step`, as far as they are known."""
@@ -463,4 +515,6 @@ class JobRecord(Message):
         return self.replace(
             members=tuple(member for member in self.members if member.id != node_id),
             joining=tuple(member for member in self.joining if member.id != node_id),
+            plan=self.plan.without(node_id),
+            next_plan=self.next_plan and self.next_plan.without(node_id),
         )

@@ -41,6 +41,7 @@ class Sharing:
     Attributes:
         weightings: Those that have passed every test so far. The first is used.
         min_part: The fewest samples in a part of a micro-batch.
+        allows_odd_parts: Whether a test has shown that the script does not rely on pairs of samples.
         reason: What limits the sharing, and on a second line the remedy.
         summed_values: The names of those that the loop tracks and whose parts add up, unlike those of a mean.
         sets_options_late: Whether nodes have set other learning rates between backward and the update.
@@ -49,6 +50,7 @@ class Sharing:
     division: Division = Division.PARTS
     weightings: tuple[Weighting, ...] = tuple(Weighting)
     min_part: int = 1
+    allows_odd_parts: bool = False
     reason: str = ""
     summed_values: tuple[str, ...] = ()
     sets_options_late: bool = False
@@ -68,13 +70,15 @@ class Sharing:
         return replace(
             stricter,
             weightings=weightings,
+            allows_odd_parts=self.allows_odd_parts or other.allows_odd_parts,
             summed_values=tuple(sorted({*self.summed_values, *other.summed_values})),
             sets_options_late=self.sets_options_late or other.sets_options_late,
         )
 
 
 FAILS_ON_PARTS = Sharing(division=Division.WHOLE, reason="the script fails on a part of a batch")
-"""The finding with which a node leaves if its first test has ended its script."""
+FAILS_ON_ODD_PARTS = Sharing(reason="the script fails on an odd number of samples")
+"""The findings with which a node leaves if its first test has ended its script."""
 
 
 @dataclass(frozen=True, kw_only=True)

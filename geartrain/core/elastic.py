@@ -102,6 +102,7 @@ class Work:
         made_up_samples: Those that it adds from earlier steps; see `JobRecord.lost`.
         loss, loss_count: A mean loss, and the samples or tokens over which it is the mean.
         seconds, node_samples: The time in which its node has computed that many samples, which may be 0.
+        relative_length: Their mean length, as a multiple of that of the global batch.
         sums: Further values, which the commit adds up over all workers.
         note: Any small JSON value, which the commit passes on to all members.
         local_position: How many samples its node has read of its own data.
@@ -115,6 +116,7 @@ class Work:
     loss_count: SupportsFloat = 1.0
     seconds: SupportsFloat | None = None
     node_samples: int = 0
+    relative_length: float = 1.0
     sums: Mapping[str, SupportsFloat] = field(default_factory=dict)
     note: Any = None
     local_position: int | None = None

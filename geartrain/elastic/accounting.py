@@ -36,10 +36,13 @@ def account_round(record: JobRecord, reports: Mapping[str, Report], step: int, n
         if member.data_id is not None and position is not None:
             positions[member.data_id] = position
 
-    members = tuple(member.replace(speed=reports[member.id].speed or member.speed) for member in record.members)
+    members = []
+    for member in record.members:
+        timed_steps = member.timed_steps + (step - record.step if member.share else 0)
+        members.append(member.replace(speed=reports[member.id].speed or member.speed, timed_steps=timed_steps))
     record = _with_throughput(record, step - record.step, samples, now)
     is_delayed = any(report.is_delayed for report in reports.values())
-    record = record.replace(members=members, local_positions=positions, is_delayed=is_delayed)
+    record = record.replace(members=tuple(members), local_positions=positions, is_delayed=is_delayed)
     samples += sum(report.made_up_samples for report in accepted)
     return record.replace(step=step, time=now, samples=record.samples + samples).at_step(step)
 

@@ -7,7 +7,8 @@
     late        has missed a deadline                                       30 seconds
     unshareable could take nothing without changing the model               never
 
-Each wait doubles with every further one. When a member is lost, all but the late nodes return at once.
+Each wait doubles with every further one. A node that has helped may only have stalled, so it is first tried again
+after 30 seconds. When a member is lost, all but the late nodes return at once.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ FIRST_BACKOFF_SECONDS = 30.0
 _MAX_BACKOFF_SECONDS = 1800.0
 _FREE_PAUSE_SECONDS = 2.0  # the estimate of a shorter one is mostly noise
 _CLEAR_GAIN = 1.1
+_HELPFUL_STEPS = 3
+_STEPS_TO_FORGIVE = 100  # after a stall. More frequent ones would cost the job too many trials
 
 
 # --- what a node gains ------------------------------------------------------------------------------------------------
@@ -149,6 +152,10 @@ class MemberTimes:
         """Return the time of the main node alone: as measured, or else from its speed."""
         return self._seconds.get(frozenset([record.main_id])) or compute_seconds(record, [record.main]) or 0.0
 
+    def forget(self, node_ids: frozenset[str]) -> None:
+        """Drop the times with any of these nodes, which have become slower since."""
+        self._seconds = {known: seconds for known, seconds in self._seconds.items() if known.isdisjoint(node_ids)}
+
     def best_subset(self, record: JobRecord, predicted: Mapping[frozenset[str], float]) -> tuple[frozenset[str], float]:
         """Return the fastest of the smaller sets of members, and its time. A prediction must win clearly."""
         members = frozenset(member.id for member in record.members)
@@ -192,6 +199,11 @@ def recall_all(record: JobRecord) -> JobRecord:
 
 @dataclass
 class _NodeHistory:
+    """A node's past. Its `helpful_steps` since the last standby were faster than the main node would be alone."""
+
+    helpful_steps: int = 0
+    has_stalled: bool = False
+    needs_new_speed: bool = False
     times_out: int = 0
     times_late: int = 0
     pause_seconds: float = 0.0
@@ -212,6 +224,11 @@ class Admission:
         self.min_nodes = min_nodes
         self._nodes = defaultdict[str, _NodeHistory](_NodeHistory)
         self._last_trial_time = 0.0
+        self._last_commit: tuple[int, float] | None = None  # its step and its time
+
+    def welcome(self, node: Member) -> Member:
+        """Return a node that is about to become a member, without the speed that it had during a stall."""
+        return node.replace(speed=None) if self._nodes[node.id].needs_new_speed else node
 
     def note_pause(self, node_id: str, seconds: float) -> None:
         """Record for how long the members have paused for a node that has now joined."""
@@ -241,11 +258,12 @@ class Admission:
         """Return the record of a commit, in which no exchange will depend on a member that is too slow for a share."""
         if record.spec.batch is None:
             return record
+        self._count_helpful_steps(record, now)
         has_enough = sum(bool(member.share) for member in record.members) >= self.min_nodes
         for member in record.members[1:]:
             history = self._nodes[member.id]
-            has_work = member.share or member.next_share or member.local_samples is not None or not member.is_verified
-            if has_work or member.id in record.standby:
+            has_work = member.share or record.mean_share(member) or member.local_samples is not None
+            if has_work or not member.is_verified or member.id in record.standby:
                 history.idle_since = None
                 continue
             if history.idle_since is None:
@@ -253,15 +271,36 @@ class Admission:
             if has_enough and now - history.idle_since >= SECONDS_BEFORE_STANDBY:
                 # `SpeedMeter` makes its next share so small that it delays the job by about one step.
                 cost = max(record.step_seconds or 0.0, history.pause_seconds)
-                record = self._put_on_standby(record, member, "slow", now + self._next_wait(member, cost))
+                wait = FIRST_BACKOFF_SECONDS if self._forgives(member) else self._next_wait(member, cost)
+                record = self._put_on_standby(record, member, "slow", now + wait)
         return record
+
+    def _count_helpful_steps(self, record: JobRecord, now: float) -> None:
+        last_step, last_time = self._last_commit or (record.step, now)
+        self._last_commit = (record.step, now)
+        steps = record.step - last_step
+        if steps > 0 and now - last_time < steps * (compute_seconds(record, [record.main]) or 0.0):
+            for member in record.members[1:]:
+                self._nodes[member.id].helpful_steps += steps if member.share else 0
+
+    def _forgives(self, node: Member) -> bool:
+        """Return whether the node's standby counts as a stall. Its waits then begin anew."""
+        history = self._nodes[node.id]
+        is_stall = history.helpful_steps >= (_STEPS_TO_FORGIVE if history.has_stalled else _HELPFUL_STEPS)
+        history.needs_new_speed = is_stall
+        if is_stall:
+            history.has_stalled = True
+            history.times_out = history.times_late = 0
+        return is_stall
 
     def follow_advice(self, record: JobRecord, advice: Advice, now: float) -> JobRecord:
         """Return the record with what a comparison of `MemberTimes` has found."""
         for node_id in advice.recalled:
             self._nodes[node_id].return_time = now
         for member in record.members:
-            if member.id in advice.standby:
+            if member.id in advice.standby and self._forgives(member):
+                record = self._put_on_standby(record, member, "unhelpful", now + FIRST_BACKOFF_SECONDS)
+            elif member.id in advice.standby:
                 # They return one after the other. Their costs then do not add up, and each is judged by itself.
                 cost = advice.trial_seconds + self._nodes[member.id].pause_seconds
                 self._last_trial_time = max(now, self._last_trial_time) + self._next_wait(member, cost)
@@ -271,6 +310,7 @@ class Admission:
     def leave_out(self, record: JobRecord, node: Member, now: float) -> JobRecord:
         """Return the record in which a node that has missed a deadline stands by."""
         history = self._nodes[node.id]
+        self._forgives(node)
         wait = min(FIRST_BACKOFF_SECONDS * 2**history.times_late, _MAX_BACKOFF_SECONDS)
         history.times_late += 1
         return self._put_on_standby(record, node, "late", now + wait)
@@ -299,4 +339,5 @@ class Admission:
         history = self._nodes[node.id]
         history.return_time = return_time
         history.idle_since = None
+        history.helpful_steps = 0
         return record.replace(standby={**record.standby, node.id: reason})

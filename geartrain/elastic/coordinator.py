@@ -13,7 +13,7 @@ from typing import Any
 
 from geartrain.common.errors import NodeRefusedError
 from geartrain.common.job_record import Advice, EventKind, JobPhase, JobRecord, JobSpec, Member, Report
-from geartrain.common.sharing import FAILS_ON_PARTS
+from geartrain.common.sharing import FAILS_ON_ODD_PARTS, FAILS_ON_PARTS
 from geartrain.elastic.accounting import account_round, round_deadline
 from geartrain.elastic.admission import Admission, DownloadEstimate, add_member, recall_all
 from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND, Audits, cannot_help, with_finding
@@ -289,7 +289,7 @@ class Coordinator(RoundProtocol):
             # One that was a member has the ID of the state, before it notices that it needs a download.
             if presence.state in (NodeState.WAITING, NodeState.LEFT):
                 self._admission.note_pause(node.id, self._wait.seconds)
-                record = add_member(self.latest, presence.node, self._clock())
+                record = add_member(self.latest, self._admission.welcome(presence.node), self._clock())
                 if not record.is_finished:
                     record = self._with_advice(assign_shares(self._audits.admit(record, node.id)))
                 self._cancel_round(record)
@@ -391,7 +391,10 @@ class Coordinator(RoundProtocol):
         """Go on alone, because the loop trains other parameters now. The others join again, and are audited."""
         with self._lock:
             self._audits.forget_passes()
-            self._cancel_round(after_removal(self.latest.replace(members=(self.latest.main,), audit_step=None)))
+            record = self.latest.replace(audit_step=None)
+            for member in record.members[1:]:
+                record = record.without(member.id)
+            self._cancel_round(after_removal(record))
 
     def _round_is(self, purpose: str) -> bool:
         return self._round is not None and self._round.purpose.startswith(purpose)
@@ -422,7 +425,8 @@ class Coordinator(RoundProtocol):
     def _with_advice(self, record: JobRecord) -> JobRecord:
         if self._review is None or record.end_step is not None:
             return record
-        advice = self._review(record)
+        members = tuple(member.replace(recent_rate=self._transport.rate_to(member.id)) for member in record.members)
+        advice = self._review(record.replace(members=members))
         if advice.change is not None:
             record = record.replace(exchange_change=advice.change).at_step(record.step)
         return self._admission.follow_advice(record, advice, self._stopwatch.seconds)
@@ -601,6 +605,8 @@ class Coordinator(RoundProtocol):
             record = self.latest.with_event(kind, presence.node, self._clock(), presence.error)
             if presence.node.finding == FAILS_ON_PARTS:
                 record = record.replace(spec=record.spec.replace(fails_on_parts=True))
+            elif presence.node.finding == FAILS_ON_ODD_PARTS:
+                record = record.replace(spec=record.spec.replace(fails_on_odd_parts=True))
             self._publish(record)
 
     def _mention_other_version(self, address: str, name: str, version: str) -> None:

@@ -17,7 +17,7 @@ from geartrain.common.job_record import JobPhase, JobRecord, Message
 from geartrain.elastic.presence import Presence
 from geartrain.network.transport import JobTransport, Sender
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 """Increase this when a message, a frame or the state for a joining node changes."""
 
 SILENCE_SECONDS = 5.0

@@ -99,7 +99,7 @@ def _describe_join(record: JobRecord, member: Member) -> str:
         text += ", is verified"
     elif member.local_samples is not None:
         text += ", is not verified because its data is its own"
-    share = member.share or member.next_share
+    share = record.mean_share(member)
     if record.spec.batch is None or not share:
         return text
-    return f"{text}, and starts with {100 * len(share) / record.spec.batch:.0f} % of each step"
+    return f"{text}, and starts with {100 * share / record.spec.batch:.0f} % of each step"

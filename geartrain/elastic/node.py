@@ -189,6 +189,7 @@ class Node(ElasticNode):
         self._transfers = Uploads(session, self._shared) if self.is_main else Download(session, self._shared)
         node = session.own_member().replace(**asdict(setup.capacity))
         spec = setup.spec.replace(recipe={**setup.spec.recipe, "checksum of the model's shapes": self._hash_shapes()})
+        spec = spec.replace(exchanges_every_step=setup.steps_per_round == 1)
         if self._workers.rank > 0:
             return
         if not self.is_main:

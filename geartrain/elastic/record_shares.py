@@ -6,64 +6,76 @@ The first row that applies decides, within what `JobRecord.sharing` allows:
     its micro-batches may be divided                              parts of them
     it has several                                                whole ones, on as many members as that allows
     otherwise                                                     the main node takes all
+
+What cannot be divided evenly goes to the members in turn; see `take_turns`. Where a loader knows the lengths of its
+samples, it also arranges each step so that the shares have tokens in the proportions of `SharePlan.weights`.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from statistics import fmean
 
-from geartrain.common.job_record import JobRecord, Member
+from geartrain.common.job_record import JobRecord, Member, SharePlan
 from geartrain.common.sharing import Division
-from geartrain.core.splits import share_ranges
-from geartrain.elastic.shares import MIN_SPEEDUP, Capacity, divide, estimated_speeds, predicted_speedup
+from geartrain.elastic.shares import (
+    MIN_SPEEDUP,
+    SAME_SPEED,
+    WARM_STEPS,
+    Capacity,
+    can_keep,
+    divide,
+    estimated_speeds,
+    take_turns,
+)
 
-
-@dataclass(frozen=True)
-class _Shares:
-    """Each member's number of samples, and whether those form whole micro-batches."""
-
-    sizes: Sequence[int]
-    are_whole: bool
+_MIN_GAIN = 1.03
+_MAX_TRIAL_COST = 10  # in steps
 
 
 def assign_shares(record: JobRecord) -> JobRecord:
     """Return the record with the global batch divided anew among its members, from its open step on."""
     if record.spec.batch is None:
         return record
-    return _with_next_shares(record, _best_shares(record), record.open_step).at_step(record.step)
+    return _with_next_plan(record, _best_plan(record), record.open_step)
 
 
 def after_removal(record: JobRecord) -> JobRecord:
     """Divide the batch again without a lost or muted member, unless the others cannot repeat their step."""
     is_anyone_training = any(member.share for member in record.members)
-    if (record.spec.repeats_steps and not record.is_delayed) or not is_anyone_training:
-        return assign_shares(record)
-    return record
+    can_repeat = record.spec.repeats_steps and not record.is_delayed
+    if record.spec.batch is None or (is_anyone_training and not can_repeat):
+        return record
+    # Some members may have loaded this step already, so its samples keep their order.
+    return _with_next_plan(record, _best_plan(record).replace(weights=()), record.open_step)
 
 
 def balance_shares(record: JobRecord) -> JobRecord:
-    """Return the record of a commit, with a plan for other shares once those have long promised a clear gain."""
+    """Return the record of a commit, with a plan for other shares once those have long promised a gain."""
     if record.spec.batch is None:
         return record
-    shares = _best_shares(record)
-    speedup = _speedup(record, shares)
-    if math.isinf(speedup):
-        return assign_shares(record)
-    if record.next_shares_step is not None:
+    plan = _best_plan(record)
+    if not _can_keep_plan(record, plan):
+        return _with_next_plan(record, plan, record.open_step)
+    if record.next_plan is not None:
         return record
-    becomes_whole = shares.are_whole and not record.are_shares_whole and speedup >= 1
-    if not becomes_whole:
-        if speedup < MIN_SPEEDUP:
+    speedup = _cost(record, record.plan) / _cost(record, plan)
+    is_simpler = (plan.is_whole and not record.plan.is_whole) or (plan.weights and not record.plan.weights)
+    if not (is_simpler and speedup >= 1):
+        if speedup < _MIN_GAIN:
             return record.replace(imbalanced_since=None)
         since = record.step if record.imbalanced_since is None else record.imbalanced_since
         # Speeds are noisy, so wait until the old shares have cost one step: ten steps for 10 %, none for a factor of 2.
         if (speedup - 1) * max(1, record.step - since) < 1:
             return record.replace(imbalanced_since=since)
     prefetch_steps = max(member.prefetch_steps for member in record.members)
-    first_step = record.open_step + prefetch_steps + 1 if prefetch_steps else record.open_step
-    return _with_next_shares(record, shares, first_step).at_step(record.step)
+    return _with_next_plan(record, plan, record.open_step + prefetch_steps + 1 if prefetch_steps else record.open_step)
+
+
+def planned_seconds(record: JobRecord) -> float:
+    """Return for how long the members will compute in a step of the newest plan. Their speeds must be known."""
+    return _seconds(record, record.next_plan or record.plan)
 
 
 def would_gain_without_counting(record: JobRecord) -> bool:
@@ -71,7 +83,7 @@ def would_gain_without_counting(record: JobRecord) -> bool:
     if not record.spec.counts_microbatches:
         return False
     free = record.replace(spec=record.spec.replace(counts_microbatches=False))
-    return _seconds(record, _best_shares(record)) >= MIN_SPEEDUP * _seconds(free, _best_shares(free))
+    return _seconds(record, _best_plan(record)) >= MIN_SPEEDUP * _seconds(free, _best_plan(free))
 
 
 def may_divide_microbatches(record: JobRecord) -> bool:
@@ -86,65 +98,101 @@ def min_divided_share(record: JobRecord, member: Member) -> int:
     return record.sharing.min_part * record.spec.share_unit * len(member.shards) if record.sharing.min_part > 1 else 1
 
 
-def _with_next_shares(record: JobRecord, shares: _Shares, step: int) -> JobRecord:
-    members = []
-    for member, positions in zip(record.members, share_ranges(shares.sizes), strict=True):
-        members.append(member.replace(next_start=positions.start, next_stop=positions.stop))
-    return record.replace(
-        members=tuple(members), next_shares_step=step, are_next_shares_whole=shares.are_whole, imbalanced_since=None
-    )
+def _with_next_plan(record: JobRecord, plan: SharePlan, step: int) -> JobRecord:
+    return record.replace(next_plan=plan, next_shares_step=step, imbalanced_since=None).at_step(record.step)
 
 
 # --- choosing them ---
 
 
-def _best_shares(record: JobRecord) -> _Shares:
+def _best_plan(record: JobRecord) -> SharePlan:
     if not may_divide_microbatches(record):
-        return _whole_shares(record)
-    parts = _divided_shares(record)
+        return _whole_plan(record)
+    parts = _divided_plan(record)
     is_single = _microbatch_size(record) >= _batch(record)
     if is_single or record.spec.counts_microbatches or record.main.local_samples is not None:
         return parts
-    whole = _whole_shares(record)
-    fits = _holds_microbatch(record, record.main) and sum(whole.sizes) >= sum(parts.sizes)
+    whole = _whole_plan(record)
+    fits = _holds_microbatch(record, record.main) and _num_samples(whole) >= _num_samples(parts)
     return whole if fits and _seconds(record, whole) <= MIN_SPEEDUP * _seconds(record, parts) else parts
 
 
-def _whole_shares(record: JobRecord) -> _Shares:
-    sizes = divide(_batch(record), _capacities(record, are_whole=True), unit=_microbatch_size(record))
-    return _Shares(sizes, are_whole=True)
+def _whole_plan(record: JobRecord) -> SharePlan:
+    return _plan(record, _capacities(record, are_whole=True), _microbatch_size(record), is_whole=True)
 
 
-def _divided_shares(record: JobRecord) -> _Shares:
+def _divided_plan(record: JobRecord) -> SharePlan:
     batch = _batch(record)
-    capacities = _capacities(record, are_whole=False)
+    unit = record.spec.share_unit
     # A script whose batches are even may rely on that, as mixup does. It must not cost a node or a sample, though.
-    unit = 2 * record.spec.share_unit
-    fits_all = all(not capacity.maximum or capacity.maximum >= unit for capacity in capacities)
-    if batch % unit == 0 and batch >= unit * len(capacities) and fits_all:
-        sizes = divide(batch, capacities, unit=unit)
-        if sum(sizes) == batch:
-            return _Shares(sizes, are_whole=False)
-    return _Shares(divide(batch, capacities, unit=record.spec.share_unit), are_whole=False)
+    capacities = _capacities(record, are_whole=False)
+    fits_all = all(not capacity.maximum or capacity.maximum >= 2 * unit for capacity in capacities)
+    if batch % (2 * unit) == 0 and batch >= 2 * unit * len(capacities) and fits_all:
+        pairs = _plan(record, capacities, 2 * unit)
+        if _num_samples(pairs) == batch and not pairs.allows_odd_parts:
+            return pairs
+        if _num_samples(pairs) == batch:
+            # No test has tried a single sample, which `squeeze` spoils.
+            odd = _plan(record, _capacities(record, are_whole=False, fewest=2 * unit), unit)
+            return odd if _MIN_GAIN * _cost(record, odd) < _cost(record, pairs) else pairs
+    return _plan(record, capacities, unit)
 
 
-def _capacities(record: JobRecord, *, are_whole: bool) -> list[Capacity]:
+def _plan(record: JobRecord, capacities: Sequence[Capacity], unit: int, *, is_whole: bool = False) -> SharePlan:
+    sizes = divide(_batch(record), capacities, unit=unit)
+    plan = SharePlan(
+        node_ids=tuple(member.id for member in record.members),
+        turns=(tuple(sizes),),
+        # Several workers of a node could get single samples.
+        allows_odd_parts=record.sharing.allows_odd_parts and all(len(each.shards) == 1 for each in record.members),
+        is_whole=is_whole,
+    )
+    if not record.spec.exchanges_every_step or record.main.local_samples is not None or sum(map(bool, sizes)) < 2:
+        return plan
+    turns = take_turns(sizes, capacities, unit=unit, looks_ahead=record.is_delayed)
+    plan = plan.replace(turns=tuple(map(tuple, turns)))
+    if record.sharing.min_part > 1 and not is_whole:  # batch norm needs parts that are like the whole
+        return plan
+    # Tokens follow the samples where that is about as fast, so that noise in the speeds does not move any.
+    by_samples = plan.replace(weights=tuple(fmean(each) for each in zip(*turns, strict=True)))
+    speeds = estimated_speeds(capacities)
+    by_speed = plan.replace(weights=tuple(speed if size else 0.0 for speed, size in zip(speeds, sizes, strict=True)))
+    is_limited = any(0 < size == capacity.maximum for size, capacity in zip(sizes, capacities, strict=True))
+    is_close = _token_seconds(record, by_samples) <= SAME_SPEED * _token_seconds(record, by_speed)
+    return by_samples if is_limited or is_close else by_speed
+
+
+def _capacities(record: JobRecord, *, are_whole: bool, fewest: int = 1) -> list[Capacity]:
     capacities = []
     for member in record.members:
-        minimum = min_divided_share(record, member)
+        minimum = max(fewest, min_divided_share(record, member))
         if are_whole:  # a micro-batch for each worker, of which the last may be smaller
             minimum = _microbatch_size(record) * (len(member.shards) - 1) + 1
         if member.id == record.main_id:  # it must be able to train alone
             minimum = min(minimum, _batch(record))
+        minimum = max(minimum, member.min_share)
+        may_train = _may_train(record, member, are_whole=are_whole)
+        pair = min(2 * record.spec.share_unit, _batch(record) // len(record.members))
+        smallest = max(minimum, _microbatch_size(record) if are_whole else pair)
         capacity = Capacity(
             speed=member.speed,
-            minimum=max(minimum, member.min_share),
-            maximum=member.max_share if _may_train(record, member, are_whole=are_whole) else 0,
+            minimum=minimum,
+            maximum=member.max_share if may_train else 0,
             local_samples=member.local_samples,
-            needs_share=member.needs_share,
+            needs_share=member.needs_share or (may_train and _is_on_trial(record, member, smallest)),
         )
         capacities.append(capacity)
     return capacities
+
+
+def _is_on_trial(record: JobRecord, member: Member, smallest_share: int) -> bool:
+    """A few long samples must not cost a new node its share. It loses that early only if it is hopelessly slow."""
+    if member.id == record.main_id or not member.share or member.timed_steps >= WARM_STEPS or not member.speed:
+        return False
+    others = sum(each.speed or member.speed for each in record.members if each.share and each.id != member.id)
+    slowdown = smallest_share / member.speed * others / _batch(record)
+    measured_steps = max(0, member.timed_steps - 1)  # a loop reports the time of a step in the next round
+    return (slowdown - 1) * measured_steps <= _MAX_TRIAL_COST
 
 
 def _may_train(record: JobRecord, member: Member, *, are_whole: bool) -> bool:
@@ -176,22 +224,47 @@ def _microbatch_size(record: JobRecord) -> int:
 # --- comparing them ---
 
 
-def _speedup(record: JobRecord, shares: _Shares) -> float:
-    """Return how many times as fast a step is with `shares`. It is infinite if the current ones cannot stay."""
-    current = _Shares([len(member.share) for member in record.members], record.are_shares_whole)
-    if not current.are_whole and not may_divide_microbatches(record):
-        return math.inf
-    if current == shares:
-        return 1.0
-    speedup = predicted_speedup(current.sizes, shares.sizes, _capacities(record, are_whole=current.are_whole))
-    return speedup if math.isinf(speedup) else _seconds(record, current) / _seconds(record, shares)
+def _num_samples(plan: SharePlan) -> int:
+    return sum(plan.turns[0])
 
 
-def _seconds(record: JobRecord, shares: _Shares) -> float:
-    """Return the time of a step, in which some workers of a node may have one micro-batch more than the others."""
-    speeds = estimated_speeds([Capacity(speed=member.speed) for member in record.members])
-    seconds = 0.0
-    for member, size, speed in zip(record.members, shares.sizes, speeds, strict=True):
-        per_pass = _microbatch_size(record) * len(member.shards) if shares.are_whole else 1
-        seconds = max(seconds, math.ceil(size / per_pass) * per_pass / speed)
-    return seconds
+def _can_keep_plan(record: JobRecord, best: SharePlan) -> bool:
+    plan = record.plan
+    if not plan.is_whole and not may_divide_microbatches(record):
+        return False
+    turns = list(zip(*(plan.sizes(member.id) for member in record.members), strict=True))
+    if plan.is_whole == best.is_whole and turns == list(best.turns):
+        return True
+    if sum(turns[0]) != _num_samples(best) or all(member.local_samples for member in record.members):
+        return False
+    capacities = _capacities(record, are_whole=plan.is_whole)
+    return all(can_keep(sizes, capacities) for sizes in turns)
+
+
+def _speeds(record: JobRecord) -> list[float]:
+    return estimated_speeds([Capacity(speed=member.speed) for member in record.members])
+
+
+def _seconds(record: JobRecord, plan: SharePlan) -> float:
+    """Return the mean time of a step, in which some workers of a node may have one micro-batch more than the others."""
+    by_member = []
+    for member, speed in zip(record.members, _speeds(record), strict=True):
+        per_pass = _microbatch_size(record) * len(member.shards) if plan.is_whole else 1
+        by_member.append([math.ceil(size / per_pass) * per_pass / speed for size in plan.sizes(member.id)])
+    if record.is_delayed:
+        return max(map(fmean, by_member))
+    return fmean(map(max, zip(*by_member, strict=True)))
+
+
+def _token_seconds(record: JobRecord, plan: SharePlan) -> float:
+    """Return the time of a step whose tokens are divided exactly as planned."""
+    weights = dict(zip(plan.node_ids, plan.weights, strict=True))
+    own = [weights.get(member.id, 0.0) for member in record.members]
+    longest = max(weight / speed for weight, speed in zip(own, _speeds(record), strict=True))
+    return longest * _num_samples(plan) / sum(plan.weights)
+
+
+def _cost(record: JobRecord, plan: SharePlan) -> float:
+    """Only the loaders know how far tokens can make up for shares that are too coarse, so this assumes half way."""
+    seconds = _seconds(record, plan)
+    return (seconds + _token_seconds(record, plan)) / 2 if plan.weights else seconds

@@ -7,18 +7,30 @@ round of an elastic job, and once in a user's loop on a fixed cluster. This modu
 from __future__ import annotations
 
 import heapq
+import itertools
 import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from statistics import fmean
+from statistics import fmean, median
 from typing import SupportsFloat
 
 MIN_SPEEDUP = 1.1
 """Shares change only for this predicted gain, since a new batch size restarts prefetching and may recompile."""
 
+WARM_STEPS = 20
+"""Fewer steps say little about a node, since their samples may be long, and its share may not yet suit it."""
+
+SAME_SPEED = 1.05
+"""Speeds and times that differ by less than this factor are taken to be equal."""
+
+_MAX_TURNS = 12
 _MIN_MEASURED_STEPS = 5
+_SPEED_ERROR = 0.02  # the relative standard error at which a measurement has enough steps
+_CHANGE_SIGMAS = 4
+_STALL_FACTOR = 5
+_CLEARLY_NOISIER = 1.5
 _MIN_MEASURED_SECONDS = 1.0
 _MAX_MEASURED_STEPS = 200
 
@@ -87,9 +99,49 @@ def divide(
     return list(previous)
 
 
+def take_turns(
+    shares: Sequence[int], capacities: Sequence[Capacity], *, unit: int, looks_ahead: bool
+) -> list[list[int]]:
+    """Return the shares of a short cycle of steps, in which the units that `divide` had to round go to each in turn.
+
+    Each such unit goes to the member that would finish it first, counting what it has had in the earlier steps. With
+    look-ahead, a member catches up in its next step. Without, all wait for it, so no step may be longer than `shares`.
+
+    Example:
+        >>> take_turns([3, 3, 2], [Capacity()] * 3, unit=1, looks_ahead=True)
+        [[3, 3, 2], [3, 2, 3], [2, 3, 3]]
+    """
+    if sum(shares) % unit or sum(map(bool, shares)) < 2:
+        return [list(shares)]
+    num_units = sum(shares) // unit
+    speeds = estimated_speeds(capacities)
+    total_speed = sum(itertools.compress(speeds, shares))
+    longest = math.inf if looks_ahead else SAME_SPEED * _step_seconds(shares, speeds)
+    fewest, most = [], []
+    for share, capacity, speed in zip(shares, capacities, speeds, strict=True):
+        exact = num_units * speed / total_speed
+        fewest.append(min(share // unit, max(math.floor(exact), math.ceil(capacity.minimum / unit))))
+        limit = min(math.ceil(exact) * unit, longest * speed, capacity.maximum or math.inf)
+        most.append(share and int(max(share, limit)) // unit)
+
+    turns = []
+    totals = [0] * len(shares)
+    seconds = []  # per step, of the cycle that would end with each turn
+    for count in range(1, _MAX_TURNS + 1):
+        before = totals
+        totals = [total + units for total, units in zip(before, fewest, strict=True)]
+        limits = [total + units for total, units in zip(before, most, strict=True)]
+        _add_remaining_units(totals, count * num_units, speeds, limits)
+        turns.append([(total - earlier) * unit for total, earlier in zip(totals, before, strict=True)])
+        seconds.append(_step_seconds(totals, speeds) / count)
+    if seconds[0] <= SAME_SPEED * min(seconds):
+        return turns[:1]
+    return turns[: 1 + next(index for index, each in enumerate(seconds) if each <= (1 + _SPEED_ERROR) * min(seconds))]
+
+
 def predicted_speedup(previous: Sequence[int], shares: Sequence[int], capacities: Sequence[Capacity]) -> float:
     """Return how many times as fast a step is with `shares`. It is infinite if the `previous` ones are not valid."""
-    if sum(previous) != sum(shares) or not _can_keep(previous, capacities):
+    if sum(previous) != sum(shares) or not can_keep(previous, capacities):
         return math.inf
     if list(previous) == list(shares):
         return 1.0
@@ -178,7 +230,8 @@ def _to_samples(counts: Sequence[int], batch: int, unit: int) -> list[int]:
     return shares
 
 
-def _can_keep(shares: Sequence[int], capacities: Sequence[Capacity]) -> bool:
+def can_keep(shares: Sequence[int], capacities: Sequence[Capacity]) -> bool:
+    """Return whether `shares` are within the limits of these members."""
     if len(shares) != len(capacities):
         return False
     for share, capacity in zip(shares, capacities, strict=True):
@@ -198,6 +251,7 @@ def _step_seconds(shares: Sequence[int], speeds: Sequence[float]) -> float:
 @dataclass(frozen=True)
 class _TimedStep:
     samples: int
+    relative_length: float
     stopwatch: SupportsFloat
 
     @cached_property
@@ -208,6 +262,8 @@ class _TimedStep:
 class SpeedMeter:
     """Estimates a member's speed from its last five steps, or from its last second if that has more.
 
+    If samples differ in length, it takes as many more as their noise requires, back to the last change of the speed.
+    Long samples count for more, unless the times show that their length does not matter.
     The first step includes the warm-up, and is ignored. So is the slowest recent step, so that a single pause does not
     move the shares, while regular throttling does.
 
@@ -220,10 +276,11 @@ class SpeedMeter:
         self._is_warm = False
         self._standby_steps = 0
 
-    def add(self, samples: int, seconds: SupportsFloat) -> None:
+    def add(self, samples: int, seconds: SupportsFloat, relative_length: float = 1.0) -> None:
         """Record a step, with 0 `samples` on standby. `seconds` must not include waiting for other members.
 
         It may be a `Stopwatch` of work that a GPU is still doing, since only `speed` reads it.
+        `relative_length` is that of `Microbatch`.
         """
         if samples == 0:
             self._standby_steps += 1
@@ -234,7 +291,7 @@ class SpeedMeter:
         if self._standby_steps:
             self._steps.clear()
             self._standby_steps = 0
-        self._steps.append(_TimedStep(samples, seconds))
+        self._steps.append(_TimedStep(samples, relative_length, seconds))
 
     def skip(self, steps: int) -> None:
         """Record `steps` steps on standby."""
@@ -243,17 +300,39 @@ class SpeedMeter:
     @property
     def speed(self) -> float | None:
         """Samples per second, or None before the second step."""
-        recent: list[_TimedStep] = []
-        seconds = 0.0
-        for step in reversed(self._steps):
-            if len(recent) >= _MIN_MEASURED_STEPS and seconds >= _MIN_MEASURED_SECONDS:
-                break
-            if step.seconds > 0:
-                recent.append(step)
-                seconds += step.seconds
-        if not recent:
+        steps = [step for step in reversed(self._steps) if step.seconds > 0]
+        if not steps:
             return None
-        if len(recent) > 1:
-            recent.remove(max(recent, key=lambda step: step.seconds / step.samples))
-        measured = sum(step.samples for step in recent) / sum(step.seconds for step in recent)
+        work = [step.samples * step.relative_length or step.samples for step in steps]
+        logs = [math.log(step.seconds / amount) for step, amount in zip(steps, work, strict=True)]
+        if any(step.relative_length != 1 for step in steps):
+            by_samples = [math.log(step.seconds / step.samples) for step in steps]
+            if _CLEARLY_NOISIER * _noise(by_samples) < _noise(logs):
+                work, logs = [step.samples for step in steps], by_samples
+
+        totals = itertools.accumulate(step.seconds for step in steps)
+        count = max(_num_steps_to_average(logs), 1 + sum(total < _MIN_MEASURED_SECONDS for total in totals))
+        recent = sorted(range(len(steps))[:count], key=logs.__getitem__)
+        stalled = logs[recent[len(recent) // 2]] + math.log(_STALL_FACTOR)
+        recent = [index for index in recent[:-1] if logs[index] < stalled] or recent
+        measured = sum(work[index] for index in recent) / sum(steps[index].seconds for index in recent)
         return measured * (1 + self._standby_steps / WAIT_PER_TRIAL_COST)
+
+
+def _noise(values: Sequence[float]) -> float:
+    """Return about the standard deviation of their noise, which a lasting change hardly moves."""
+    return median([abs(one - other) for one, other in itertools.pairwise(values)] or [0.0])
+
+
+def _num_steps_to_average(log_seconds: Sequence[float]) -> int:
+    """Return how many of the steps, newest first, give a precise mean that the newest ones do not contradict."""
+    noise = _noise(log_seconds)
+    needed = min(len(log_seconds), math.ceil((noise / _SPEED_ERROR) ** 2))
+    count = _MIN_MEASURED_STEPS
+    while count < needed:
+        longer = min(2 * count, needed)
+        change = median(log_seconds[:count]) - median(log_seconds[count:longer])
+        if abs(change) > _CHANGE_SIGMAS * noise * math.sqrt(1 / count + 1 / (longer - count)):
+            break
+        count = longer
+    return count

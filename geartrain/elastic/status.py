@@ -259,7 +259,7 @@ def _member_status(record: JobRecord, phase: JobState, member: Member, alive: Ma
 
 def _share(record: JobRecord, member: Member) -> float:
     if record.spec.batch is not None:
-        return (member.stop - member.start) / record.spec.batch
+        return record.mean_share(member) / record.spec.batch
     total = sum(report.samples for report in record.reports.values())
     if total == 0 or member.id not in record.reports:
         return 0.0

@@ -36,7 +36,7 @@ class WorkLog:
         if work.sums:
             work = replace(work, sums={name: read_later(value) for name, value in work.sums.items()})
         if work.seconds is not None:
-            self.meter.add(work.node_samples, work.seconds)
+            self.meter.add(work.node_samples, work.seconds, work.relative_length)
         if work.local_position is not None:
             self.local_position = work.local_position
         self._entries.append((step, work))

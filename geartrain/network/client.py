@@ -116,6 +116,10 @@ class Client(JobTransport):
         """Return how this worker's messages reach the other nodes of its newest channel, if it has sent any."""
         return self._routes.report()
 
+    def rate_to(self, address: str) -> float | None:
+        route = self._routes.transfers.route_to(wire_id(address))
+        return None if route is None else route.rate
+
     def is_transferring(self) -> bool:
         return self._routes.transfers.is_working()
 

@@ -57,6 +57,9 @@ class JobTransport(Protocol):
         aborted. Several channels can be open at once.
         """
 
+    def rate_to(self, address: str) -> float | None:
+        """Return the bytes per second at which long messages have lately reached a peer, if there were any."""
+
     def is_transferring(self) -> bool:
         """Return whether a transfer has made progress on this worker just now; see `Transfers.is_working`."""
 

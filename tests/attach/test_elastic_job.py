@@ -95,6 +95,31 @@ def test_shares_change_without_restarting_the_loaders_processes(job_server, tmp_
     assert (main.result, other.result) == (2, 2)  # only a node that was just verified takes samples at once
 
 
+def test_nodes_take_equally_many_tokens_and_end_with_the_model_of_a_single_process(job_server, tmp_path):
+    lengths = [40, 38, 1, 2, 3, 4, 2, 2] * 20
+    dataset = [(row, torch.linspace(0, row, length)) for row, length in enumerate(lengths)]
+
+    def train(attach, on_batch=lambda job, rows: None):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-5)
+        job = attach(model, optimizer)
+        loader = job.shard(DataLoader(dataset, 8, collate_fn=list))
+        for _ in job.epochs(1):
+            for batch in loader:
+                on_batch(job, torch.tensor([row for row, _ in batch]))
+                torch.stack([model(tokens[:, None]).square().mean() for _, tokens in batch]).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        job.finish()
+        return flat_weights(model)
+
+    nodes = run_nodes(lambda node: train(attach_ddp, node.on_batch), job_server, tmp_path, join_step=0)
+    assert_all_equal(nodes, train(Unattached))
+    assert sorted(nodes[0].rows + nodes[1].rows) == list(range(len(lengths)))
+    assert sum(lengths[row] > 30 for row in nodes[1].batches[0]) == 1  # the loader's order has both in the first half
+
+
 def test_only_one_node_scales_its_loss(job_server, tmp_path):
     def script(node):
         return scaled_loop(attach_ddp, node.on_batch, has_scaler=node.index == 0)

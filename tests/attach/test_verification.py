@@ -183,6 +183,22 @@ def test_a_script_that_needs_whole_batches_does_not_end_on_the_main_node(tmp_pat
     assert "fails on a part of a batch" in log
 
 
+def test_a_script_that_needs_pairs_does_not_end_on_the_main_node(tmp_path):
+    def loss_of(model, x, y, epoch):
+        return F.cross_entropy(model(x.view(-1, 2, 4)).flatten(0, 1), y)
+
+    def script(attach, node):
+        def on_batch(job, rows):
+            while node.index == 0 and job.step == 1 and "fails on" not in "".join(node.metrics["log"]):
+                time.sleep(0.02)
+
+        return train(attach, loss_of, on_batch)
+
+    main, _, log = run(script, tmp_path, min_nodes=1, may_fail=True)
+    torch.testing.assert_close(main.result, train(Unattached, loss_of))
+    assert "so its shares will be even" in log
+
+
 @pytest.mark.parametrize("strategy", ["ddp:delay=1", "diloco:period=4"])
 def test_audits_repeat_under_other_strategies(strategy, tmp_path):
     def script(attach, node):

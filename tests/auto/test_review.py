@@ -43,6 +43,7 @@ class Job:
     is_launch_bound: bool = False
     slow_steps: range = range(0)
     slow_factor: float = 100
+    slow_node: str | None = None  # by default, all links are slow in those steps
     jitter: float = 0.03
     main: dict = field(default_factory=dict)
     seconds: float = 0.0
@@ -99,8 +100,10 @@ class Job:
             }
             compute = max(report.compute_seconds for report in reports.values())
             count = len(speeds)
-            link = 2 * (count - 1) / count * max(nodes[name].link for name in speeds) / COMPRESSION[row]
-            link *= self.slow_factor if step in self.slow_steps else 1
+            links = {name: nodes[name].link for name in speeds}
+            for name in links:
+                links[name] *= self.slow_factor if step in self.slow_steps and self.slow_node in (None, name) else 1
+            link = 2 * (count - 1) / count * max(links.values()) / COMPRESSION[row]
             if row is not TableRow.LOOK_AHEAD:  # most buckets travel during backward
                 link = max(link / 10, link - 0.6 * compute)
             if count > 1:
@@ -114,7 +117,10 @@ class Job:
             ) + self.update
             lead = link if is_late else 0.0
 
-            members = tuple(each.replace(speed=speeds[each.id]) for each in record.members)
+            rates = {name: GRADIENT_BYTES / seconds for name, seconds in links.items() if seconds}
+            members = tuple(
+                each.replace(speed=speeds[each.id], recent_rate=rates.get(each.id)) for each in record.members
+            )
             record = record.replace(members=members, step=step + 1, time=commit, reports=reports)
             record = balance_shares(record.at_step(step + 1))
             decision = review.review(record, exchange, limits)
@@ -198,6 +204,14 @@ def test_only_the_node_with_the_slow_link_stands_by(first_step):
     job = Job([Node(link=6, slowdown=0.9, first_step=first_step), Node(link=1)]).run(300)
     assert all(names == {"main", "node1"} for names in job.members[45:])
     assert job.seconds < 0.65 * 300
+
+
+@pytest.mark.parametrize("slow_node", ["node0", "node1"])
+@pytest.mark.parametrize("first_step", [0, 40])
+def test_a_link_that_stalls_takes_no_other_node_to_standby(slow_node, first_step):
+    others = [Node(link=0.1), Node(link=0.1, first_step=first_step)]
+    job = Job(others, slow_steps=range(100, 200), slow_factor=1000, slow_node=slow_node).run(200)
+    assert set(job.sizes[100:]) == {2, 3} and job.members[-1] == {"main", "node0", "node1"} - {slow_node}
 
 
 def test_a_job_that_could_save_only_seconds_stays_exact():

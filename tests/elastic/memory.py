@@ -157,6 +157,9 @@ class MemoryTransport:
                 heard[address] = PeerHeartbeat(transport.last_payload, math.inf)
         return heard
 
+    def rate_to(self, address):
+        return None
+
     def listening_seconds(self):
         return math.inf if self.is_connected else 0.0
 

@@ -398,6 +398,9 @@ class _Transport:
         now = self._node._job.now
         return {address: PeerHeartbeat(data, now - time) for address, (data, time) in self._node.heard[sender].items()}
 
+    def rate_to(self, address):
+        return None
+
     def listening_seconds(self):
         return max(0.0, self._node.connected_seconds)
 

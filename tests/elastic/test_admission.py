@@ -51,6 +51,19 @@ def test_a_node_without_a_share_waits_for_fifty_steps_and_then_twice_as_long():
         assert seconds_of_standby(admission, now + 5) == wait
 
 
+@pytest.mark.parametrize(("steps_between", "second_wait"), [(10, 100), (110, 30)])
+def test_a_node_that_has_helped_returns_soon_unless_it_stalls_often(steps_between, second_wait):
+    admission = Admission(min_nodes=1)
+    record = ALONE.replace(members=(MAIN, OTHER.replace(start=4, stop=BATCH)))
+    now = 0
+    for steps, wait in [(10, 30), (steps_between, second_wait)]:
+        for _ in range(steps):
+            now += 2
+            record = admission.review_shares(record.replace(step=record.step + 1), now)
+        admission.follow_advice(record, Advice(standby=("other",), trial_seconds=2), now)
+        assert seconds_of_standby(admission, now) == wait
+
+
 def test_the_trial_of_an_unhelpful_node_includes_its_pause_and_a_recall_ends_its_wait():
     admission = Admission(min_nodes=1)
     admission.note_pause(OTHER.id, 3)

@@ -74,3 +74,24 @@ def test_a_late_node_waits_for_its_backoff_even_then(looks_ahead):
     job.run_until(lambda: not job.record.member(member.id))
     step = job.record.step
     assert job.run_until(lambda: have_the_model(job, [late], step)) > SECONDS_TO_RETURN
+
+
+@pytest.mark.parametrize("looks_ahead", [False, True])
+@pytest.mark.parametrize(("factor", "seconds"), [(15, 20), (18, 1), (25, 1)])
+def test_a_node_that_has_stalled_is_back_within_a_minute_and_alone_in_its_standby(factor, seconds, looks_ahead):
+    job = SimulatedJob(looks_ahead=looks_ahead)
+    job.start_main(sample_seconds=lambda: 2 * SAMPLE_SECONDS)
+    healthy = job.start(sample_seconds=lambda: 2 * SAMPLE_SECONDS)
+    stall_end = [0.0]
+    stalling = job.start(sample_seconds=lambda: 2 * SAMPLE_SECONDS * (factor if job.now < stall_end[0] else 1))
+    job.run_until(lambda: len(stalling.model) >= 30)
+    stall_end[0] = job.now + 1000
+    job.run_until(lambda: stalling.id in job.record.standby)
+    stall_end[0] = job.now + seconds
+
+    def is_back():
+        assert healthy.id not in job.record.standby
+        member = job.record.member(stalling.id)
+        return member and stalling.id not in job.record.standby and job.record.mean_share(member) == 8
+
+    job.run_until(is_back, limit=60)

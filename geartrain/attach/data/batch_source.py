@@ -42,10 +42,12 @@ class StepSamples:
 
     Attributes:
         next_order: In the last step of an epoch, the order of the next one. Otherwise None.
+        moved: The position that each sample had in the loader's order, if they were arranged by their lengths.
     """
 
     batches: list[Sequence[Any]]
     next_order: SampleOrder | None = None
+    moved: tuple[int, ...] = ()
 
 
 class BatchSource:
@@ -347,7 +349,7 @@ class BatchSource:
         ends = [len(batch), batch[0], batch[-1]]
         if type(batch[0]) is not int:
             ends = tree_map(_summary, ends)
-        return zlib.crc32(repr(ends).encode())
+        return zlib.crc32(repr([*ends, *step.moved]).encode())
 
 
 class _Requests:

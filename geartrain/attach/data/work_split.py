@@ -52,11 +52,29 @@ class Microbatch:
         weight: The factor of their mean loss in the job's loss. A worker without samples must still run the loop's
             body, so it repeats another's with a weight of 0.
         num_counted: The number of samples without such repetitions.
+        relative_length: Their mean length as a multiple of that of the step's samples, if those are known.
     """
 
     samples: Sequence[Any]
     weight: float
     num_counted: int = field(default=0, repr=False)
+    relative_length: float = field(default=1.0, repr=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepDivision:
+    """How all nodes divide a step. It is equal on all of them, and so is the order that `arrange_step` makes of it.
+
+    Attributes:
+        stops: Where the range of each node ends.
+        weights, is_whole: See `SharePlan`.
+        moves_pairs: Whether the script may rely on which samples are neighbors.
+    """
+
+    stops: tuple[int, ...]
+    weights: tuple[float, ...]
+    is_whole: bool
+    moves_pairs: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,10 +86,13 @@ class BatchShare:
         min_samples: A smaller micro-batch is repeated, which leaves its mean loss unchanged.
         needs_equal_parts: FSDP gives its ranks equal weights, so samples are repeated until all have as many.
         keeps_pairs: Whether all nodes have even shares. Workers then get even parts of any even batch.
+        divides_pairs_of: The size of the batches whose parts may be odd all the same. Smaller ones keep their pairs,
+            so that no part is a single sample.
         is_whole: Whether workers take whole micro-batches.
         min_divided_step: They also do in a step with fewer samples than this, whose parts would be too small.
         has_all_passes: Whether the loop counts its passes, so that it needs one for each of a step's batches.
         total_local_samples: The sum of the sizes of the nodes' own datasets.
+        division: That of the whole step, if its samples may be arranged by their lengths.
     """
 
     start: int
@@ -82,10 +103,12 @@ class BatchShare:
     min_samples: int = 1
     needs_equal_parts: bool = False
     keeps_pairs: bool = False
+    divides_pairs_of: int = 0
     is_whole: bool = False
     min_divided_step: int = 0
     has_all_passes: bool = False
     total_local_samples: int = 0
+    division: StepDivision | None = None
 
     def keeps_whole(self, batches: Sequence[Sequence[Any]]) -> bool:
         """Return whether no worker divides any of a step's `batches`."""
@@ -101,7 +124,7 @@ class BatchShare:
 
     def rows_of(self, size: int) -> range:
         """Return this share of a batch of `size` samples, such as the smaller one that ends an epoch."""
-        if not self.keeps_pairs or size % 2:
+        if not self.keeps_pairs or size % 2 or size == self.divides_pairs_of:
             return self.scaled_to(size)
         pairs = self.scaled_to(size // 2)
         return range(2 * pairs.start, 2 * pairs.stop)
@@ -126,6 +149,12 @@ class BatchShare:
 
 
 SplitBatches = Callable[[Sequence[Sequence[Any]], BatchShare], list[Microbatch]]
+
+
+def mean_relative_length(microbatches: Sequence[Microbatch]) -> float:
+    """Return that of all their samples."""
+    count = sum(each.num_counted for each in microbatches)
+    return sum(each.num_counted * each.relative_length for each in microbatches) / count if count else 1.0
 
 
 def gradient_factors(microbatches: Sequence[Microbatch], count: int | None = None) -> list[float]:

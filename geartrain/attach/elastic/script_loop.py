@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.attach.data.work_split import mean_relative_length
 from geartrain.attach.elastic.local_updates import LocalUpdates
 from geartrain.attach.elastic.look_ahead_trial import LookAheadTrial
 from geartrain.attach.elastic.main_options import MainOptions
@@ -99,7 +100,10 @@ class ScriptLoop(Loop):
         """Call before the node counts the step."""
         if self._dispatcher.has_stepped and self._node.is_step_timed:
             node_samples = step.work.num_samples * self._progress.workers.ctx.num_workers
-            self._node.count(Work(seconds=self._dispatcher.stopwatch, node_samples=node_samples))
+            length = mean_relative_length(step.work.microbatches)
+            self._node.count(
+                Work(seconds=self._dispatcher.stopwatch, node_samples=node_samples, relative_length=length)
+            )
         if self._has_main_skipped:  # this loop may have stepped its schedulers, unlike the main node's
             self._has_main_skipped = False
             self._progress.schedules.release()

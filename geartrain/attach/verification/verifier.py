@@ -35,7 +35,15 @@ from geartrain.attach.verification.extra_step import ExtraStep
 from geartrain.attach.verification.loop_data import LoopData
 from geartrain.attach.verification.seeded_data import Batches, collate, load_samples, load_seeded
 from geartrain.attach.wrappers.detection import is_sharded
-from geartrain.common.sharing import FAILS_ON_PARTS, AuditReport, Division, Sharing, StepSummary, Weighting
+from geartrain.common.sharing import (
+    FAILS_ON_ODD_PARTS,
+    FAILS_ON_PARTS,
+    AuditReport,
+    Division,
+    Sharing,
+    StepSummary,
+    Weighting,
+)
 from geartrain.common.torch_compat.autograd_graph import loss_denominator
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.model.local_shards import local_tensor
@@ -109,7 +117,7 @@ class Verifier(LoopObserver):
         self._first_states: dict[Trial, list[Any]] = {}  # for trials that begin with one of those
         self._extra_step: ExtraStep | None = None
         self._audit: _Audit | None = None
-        self._is_in_part = False
+        self._open_trial: Trial | None = None
         self._has_warned = False
         self._loss_forms = LossForms()
         self._counted_step: OpenStep | None = None  # the last one whose items the loop has reported
@@ -143,7 +151,7 @@ class Verifier(LoopObserver):
                 trial = test.send((yield from self._run_trial(data, trial)))
         self._first_test = None
         self._collated, self._first_states, self._left_states = {}, {}, LeftStates(self._progress)
-        self._is_in_part = False
+        self._open_trial = None
         self.is_first_test_due = self._progress.plan is not plan
 
     def _first_trials(self, data: LoopData[Any]) -> _Test:
@@ -152,8 +160,12 @@ class Verifier(LoopObserver):
         plan = self._progress.plan
         # A library with smaller batches runs a part in several passes, whose denominators it learns one by one.
         has_one_pass = not plan.is_under_library or (plan.max_microbatch or math.inf) >= (plan.loader_batch or 0)
-        divides = not (plan.coupled_loss or self._node.wait_for_job().fails_on_parts)
-        self._test = SplitTest(divides=divides, reads_denominator=has_one_pass)
+        job = self._node.wait_for_job()
+        self._test = SplitTest(
+            divides=not (plan.coupled_loss or job.fails_on_parts),
+            reads_denominator=has_one_pass,
+            tries_odd_parts=plan.coupled_loss is None and not job.fails_on_odd_parts,
+        )
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
         if found.division is not Division.NOTHING and len(self._left_states.states) == 2:
             found = found.narrow((yield from self._compare_left_states()))
@@ -200,9 +212,9 @@ class Verifier(LoopObserver):
             )
         share = replace(self._progress.whole_batch(), is_whole=False)
         item = data.item(share, whole, microbatches, copy.deepcopy(self._collated[trial]), is_trial=True)
-        self._is_in_part = trial.is_part
+        self._open_trial = trial
         outcome = yield from self._run_extra_step(item, trial.conditions, self._seed, trial)
-        self._is_in_part = False
+        self._open_trial = None
         return outcome
 
     def _run_extra_step(
@@ -248,8 +260,12 @@ class Verifier(LoopObserver):
 
     def explain(self, error: str) -> str:
         """Return the error with which this node leaves. If a part was its cause, the next start divides no batch."""
-        if not (self._is_in_part and self.is_first_test_due):
+        trial = self._open_trial
+        if trial is None or not (trial.is_part and self.is_first_test_due):
             return error
+        if trial.is_odd:
+            self._node.set_finding(FAILS_ON_ODD_PARTS)
+            return f"{FAILS_ON_ODD_PARTS.reason}, so its shares will be even ({error})"
         self._node.set_finding(FAILS_ON_PARTS)
         return f"{FAILS_ON_PARTS.reason}, so batches stay whole ({error})"
 

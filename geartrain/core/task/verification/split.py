@@ -21,6 +21,9 @@ NUM_TESTED_BATCHES = 6
 
 MIN_PART_WITH_BATCH_NORM = 32
 
+_ODD_PART = 3
+_ODD_TEST_SIZES = range(6, 17, 2)  # pairs are fine enough for a larger batch
+
 _LIMIT = 1e-3
 _LIMIT_16_BITS = 0.05
 
@@ -35,11 +38,13 @@ class Trial:
     Attributes:
         batches: The samples of each micro-batch. Collate them under the same conditions, with the same seed each time.
         is_part: Whether they are parts of micro-batches, on which a loop may fail.
+        is_odd: Whether they are odd parts of even ones, after even parts have passed.
     """
 
     batches: Sequence[Sequence[Any]]
     conditions: Conditions = Conditions.CONSTANT
     is_part: bool = False
+    is_odd: bool = False
 
     @property
     def num_samples(self) -> int:
@@ -52,12 +57,14 @@ class SplitTest:
     Args:
         divides: False tests only for state, and allows no parts.
         reads_denominator: False if this node could not weight its part by that.
+        tries_odd_parts: Whether the first test also tries those. A script that needs pairs may fail on them.
 
     Attributes:
         usual_norm, usual_loss: See `AuditReport`.
     """
 
-    def __init__(self, *, divides: bool = True, reads_denominator: bool = True) -> None:
+    def __init__(self, *, divides: bool = True, reads_denominator: bool = True, tries_odd_parts: bool = False) -> None:
+        self._tries_odd_parts = tries_odd_parts
         self._divides = divides
         self._can_read_denominator = reads_denominator
         self.usual_norm = 0.0
@@ -93,22 +100,30 @@ class SplitTest:
                 break
         if not tested:
             return Sharing(division=Division.NOTHING, reason="none of its first steps had a finite gradient to test")
+        trial, first = tested[0]
         if sharing.division is not Division.NOTHING:
-            trial, first = tested[0]
             sharing = sharing.narrow(self._compare_repetition(first, (yield trial)))
+        is_small = all(len(batch) in _ODD_TEST_SIZES for batch in trial.batches)
+        if self._tries_odd_parts and is_small and sharing.division is Division.PARTS and sharing.min_part == 1:
+            odd = yield from self.divide(trial, first, is_odd=True)
+            if odd.division is Division.PARTS and sharing.weighting in odd.weightings:
+                sharing = replace(sharing, allows_odd_parts=True)
         return sharing
 
-    def divide(self, trial: Trial, whole: StepOutcome) -> Generator[Trial, StepOutcome, Sharing]:
+    def divide(
+        self, trial: Trial, whole: StepOutcome, *, is_odd: bool = False
+    ) -> Generator[Trial, StepOutcome, Sharing]:
         """Compute the two parts of a trial whose outcome was `whole`, and return what that allows."""
         if not _is_usable(whole):
             return Sharing()
         if min(len(batch) for batch in trial.batches) < 2:
             return Sharing(division=Division.WHOLE, reason="a micro-batch has only one sample")
         assert whole.summary is not None
-        pairs = [(batch[: _cut(len(batch))], batch[_cut(len(batch)) :]) for batch in trial.batches]
+        cuts = [_ODD_PART if is_odd else _cut(len(batch)) for batch in trial.batches]
+        pairs = [(batch[:cut], batch[cut:]) for batch, cut in zip(trial.batches, cuts, strict=True)]
         parts = []
         for batches in zip(*pairs, strict=True):
-            part = Trial(batches=batches, conditions=trial.conditions, is_part=True)
+            part = Trial(batches=batches, conditions=trial.conditions, is_part=True, is_odd=is_odd)
             outcome = yield part
             if (state := _compare_state(whole, outcome)).division is Division.NOTHING:
                 return state
