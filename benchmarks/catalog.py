@@ -183,6 +183,14 @@ BENCHMARKS = (
         timed=True,
         needs=f"{NAMESPACES}, and nats-server",
     ),
+    Benchmark(
+        "work-division",
+        "speed.headline.link_speeds:speedups",
+        20,
+        "`run` against one node and DDP, with small batches, unequal lengths and unequal nodes",
+        timed=True,
+        needs=f"{NAMESPACES}, and nats-server",
+    ),
     Benchmark("speed-preflight", "speed.preflight:cost", 1, "the preflight check", timed=True),
     Benchmark("speed-train", "speed.training:overhead", 4, "gt.train against torchrun scripts", timed=True),
     Benchmark(

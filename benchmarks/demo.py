@@ -28,7 +28,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedCo
 from rich.table import Table
 
 import geartrain as gt
-from benchmarks.common.processes import kill_tree, pinned_to
+from benchmarks.common.processes import MALLOC_ENV, kill_tree, pinned_to
 from examples import char_lm
 from geartrain.common.result import DisplayItem, Paragraph, Result
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters, wrap_text
@@ -216,6 +216,7 @@ class Node:
         variables = {
             "GEARTRAIN_POOL": str(self.folder),
             "TMPDIR": str(self.folder),
+            **MALLOC_ENV,
             "OMP_NUM_THREADS": "1",
             "MKL_NUM_THREADS": "1",
             "CUDA_VISIBLE_DEVICES": "",

@@ -24,6 +24,7 @@ from unittest import mock
 import torch
 
 from benchmarks.accuracy.cpu_load import IdleNodeWaiter
+from benchmarks.common.processes import MALLOC_ENV
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
@@ -41,10 +42,6 @@ from geartrain.tasks.registry import get_task
 from geartrain.trainer.loop.trainer import Trainer
 
 WINDOW_SECONDS = 0.15
-MALLOC_ENV = {
-    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),  # upper bound
-    "MALLOC_TRIM_THRESHOLD_": str(4 << 30),
-}
 
 
 @dataclass(frozen=True)

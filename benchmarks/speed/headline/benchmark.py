@@ -15,6 +15,7 @@ from statistics import fmean
 
 from pydantic import TypeAdapter
 
+from benchmarks.common.processes import require_idle_machine
 from benchmarks.common.results import ROOT, File, Header, Outputs
 from benchmarks.speed.headline.figure import Bar, plot_times
 from benchmarks.speed.headline.finetune import STEPS
@@ -23,6 +24,7 @@ from benchmarks.speed.headline.runs import Method, Outage, Setting, Timing, run
 
 FOLDER = ROOT / "build/headline"
 SEEDS = (0, 1, 2)
+_RUN_FILE = "run.json"
 
 ONE_NODE = Method(key="one", title="one node", script_method="pytorch", num_nodes=1)
 IDEAL = Method(key="ideal", title="ideal (DDP, fast link)", script_method="pytorch", has_slow_link=False)
@@ -86,7 +88,7 @@ class Row:
 
 def measure(setting: Setting, folder: Path) -> Run:
     """Return the run in `folder`, after making it if necessary."""
-    path = folder / "run.json"
+    path = folder / _RUN_FILE
     if not path.exists():
         shutil.rmtree(folder, ignore_errors=True)
         project = folder / "project"
@@ -110,7 +112,10 @@ def measure_scenario(scenario: Scenario, method: Method, seed: int) -> Run:
         outage=outage,
         is_extrapolated=_is_extrapolated(scenario, method),
     )
-    return measure(setting, FOLDER / f"{scenario.name.lower()}-{method.key}-{seed}")
+    folder = FOLDER / f"{scenario.name.lower()}-{method.key}-{seed}"
+    if not (folder / _RUN_FILE).exists():
+        require_idle_machine()
+    return measure(setting, folder)
 
 
 def _is_extrapolated(scenario: Scenario, method: Method) -> bool:

@@ -1,7 +1,7 @@
 """The script of `link_speeds.py`. Its passes sleep, as a host does for its GPU, and gradients appear layer by layer.
 
 The gradients and AdamW are real. It stands alone, because `geartrain run` sends it to the other nodes. The first node
-writes steps.txt, with the `time.monotonic()` of each step's end.
+writes steps.txt, with the clock and its CPU time at each step's end. The variable SLOWDOWN multiplies a node's sleep.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import os
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -17,9 +18,9 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
-BATCH = 96
+MEAN_TOKENS = 100
 NUM_LAYERS = 48
 COLUMNS = 256
 BACKWARD_FRACTION = 2 / 3
@@ -43,7 +44,7 @@ class _Sleep(torch.autograd.Function):
 
 
 class LayeredModel(nn.Module):
-    """Takes `seconds` for a whole batch. Its gradient is a mean over the samples, so that nodes can share a batch."""
+    """Takes `seconds` for each token. Its gradient is a mean over the samples, so that nodes can share a batch."""
 
     def __init__(self, millions: float, seconds: float) -> None:
         super().__init__()
@@ -54,13 +55,42 @@ class LayeredModel(nn.Module):
         self.due = 0.0
 
     def forward(self, samples: Tensor) -> Tensor:
-        seconds = self.seconds * len(samples) / BATCH
+        values, lengths = samples.unbind(1)
+        seconds = self.seconds * lengths.sum().item()
         time.sleep((1 - BACKWARD_FRACTION) * seconds)
-        value = samples.mean().requires_grad_()
+        value = values.mean().requires_grad_()
         for weight in self.weights:
             value = _Sleep.apply(value, weight, self.noise, self, BACKWARD_FRACTION * seconds / NUM_LAYERS)
         self.due = time.monotonic()
         return value
+
+
+class OpaqueSamples(Dataset):
+    """Its lengths are known only by loading its samples, as if it tokenized them."""
+
+    def __init__(self, samples: list[Tensor]) -> None:
+        self._samples = samples
+
+    def __len__(self) -> int:
+        return len(self._samples)
+
+    def __getitem__(self, index: int) -> Tensor:
+        return self._samples[index]
+
+
+def create_loader(options: argparse.Namespace) -> DataLoader:
+    """A sample's tokens all have one value. Their number is log-normal, and cut at four times its median."""
+    count = options.steps * options.accumulate * options.batch
+    generator = torch.Generator().manual_seed(0)
+    values = torch.rand(count, generator=generator)
+    lengths = (options.sigma * torch.randn(count, generator=generator)).exp().clamp(max=4)
+    lengths = (MEAN_TOKENS * lengths / lengths.mean()).round().clamp(min=1).int().tolist()
+    samples = [value.expand(length) for value, length in zip(values, lengths, strict=True)]
+
+    def collate(batch: list[Tensor]) -> Tensor:
+        return torch.tensor([[tokens[0], len(tokens)] for tokens in batch])
+
+    return DataLoader(OpaqueSamples(samples) if options.hides_lengths else samples, options.batch, collate_fn=collate)
 
 
 def wrap_in_ddp(model: nn.Module, options: argparse.Namespace) -> nn.Module:
@@ -77,42 +107,61 @@ def wrap_in_ddp(model: nn.Module, options: argparse.Namespace) -> nn.Module:
     return wrapped
 
 
+def end_step(optimizer: torch.optim.Optimizer, *, is_first_node: bool) -> None:
+    optimizer.step()
+    optimizer.zero_grad()
+    if is_first_node:
+        with open("steps.txt", "a") as log:
+            print(time.monotonic(), time.process_time(), file=log)
+
+
+def train_with_geartrain(model: nn.Module, optimizer: torch.optim.Optimizer, options: argparse.Namespace) -> None:
+    import geartrain as gt
+
+    job = gt.attach(model, optimizer, num_microbatches=options.accumulate)
+    loader = job.shard(create_loader(options))
+    for _ in job.epochs(1):
+        for samples in loader:
+            (model(samples) / options.accumulate).backward()
+            if job.ends_step:
+                end_step(optimizer, is_first_node=job.is_main)
+    job.finish()
+
+
+def train_with_pytorch(model: nn.Module, optimizer: torch.optim.Optimizer, options: argparse.Namespace) -> None:
+    """The ranks take every n-th sample of a step, as with a `DistributedSampler`."""
+    is_ddp = options.nodes > 1
+    wrapped = wrap_in_ddp(model, options) if is_ddp else model
+    for step in torch.cat(list(create_loader(options))).chunk(options.steps):
+        passes = step[options.rank :: options.nodes].split(options.batch)
+        for index, samples in enumerate(passes, start=1):
+            with wrapped.no_sync() if is_ddp and index < len(passes) else nullcontext():
+                (wrapped(samples) / len(passes)).backward()
+        end_step(optimizer, is_first_node=options.rank == 0)
+    if is_ddp:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("method", choices=["geartrain", "exact", "float16", "powersgd"])
     parser.add_argument("--millions", type=float, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--batch", type=int, required=True)
+    parser.add_argument("--accumulate", type=int, default=1)
+    parser.add_argument("--sigma", type=float, default=0.0)
+    parser.add_argument("--hides-lengths", action="store_true")
     parser.add_argument("--rank", type=int, default=0)
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--bucket-megabytes", type=float, default=25)
     options = parser.parse_args()
 
-    model: nn.Module = LayeredModel(options.millions, options.seconds)
-    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    loader = DataLoader(torch.rand(options.steps * BATCH, generator=torch.Generator().manual_seed(0)), BATCH)
-    job = None
-    if options.method == "geartrain":
-        import geartrain as gt
-
-        job = gt.attach(model, optimizer)
-        loader = job.shard(loader)
-    elif options.nodes > 1:
-        model = wrap_in_ddp(model, options)
-
-    for _ in job.epochs(1) if job else range(1):
-        for samples in loader:
-            optimizer.zero_grad()
-            model(samples[options.rank :: options.nodes]).backward()
-            optimizer.step()
-            if job.is_main if job else options.rank == 0:
-                with open("steps.txt", "a") as log:
-                    print(time.monotonic(), file=log)
-    if job:
-        job.finish()
-    elif options.nodes > 1:
-        dist.barrier()
-        dist.destroy_process_group()
+    tokens = options.accumulate * options.batch * MEAN_TOKENS
+    model = LayeredModel(options.millions, float(os.environ.get("SLOWDOWN", 1)) * options.seconds / tokens)
+    train = train_with_geartrain if options.method == "geartrain" else train_with_pytorch
+    train(model, torch.optim.AdamW(model.parameters(), fused=True), options)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.common.processes import kill_tree, pinned_to
+from benchmarks.common.processes import MALLOC_ENV, kill_tree, pinned_to
 from benchmarks.common.wan import Wan
 
 MBIT = 20
@@ -162,6 +162,7 @@ class _Machines:
     def start(self, rank: int, command: Sequence[str]) -> subprocess.Popen:
         environment = os.environ | {
             "GEARTRAIN_POOL": str(self.project.parent / f"pool-{rank}"),
+            **MALLOC_ENV,
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
             "PYTHONUNBUFFERED": "1",
