@@ -12,6 +12,7 @@ A link that falls silent is not repaired, but replaced. Only one thread may use 
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import threading
 from collections.abc import Callable, Sequence
@@ -24,6 +25,7 @@ from zmq.utils import z85
 
 from geartrain.network.channel import TICK_SECONDS
 from geartrain.network.chunks import CONTROL_LANE, FRAME_OVERHEAD_BYTES, MAX_LINK_CHUNK_BYTES
+from geartrain.runtime.launch.linux_syscalls import retain_freed_heap_memory
 
 PORTS = range(4334, 4434)
 """A worker listens on one of these for each peer, and dials no other."""
@@ -46,6 +48,8 @@ class LinkContext:
     """What the links of a worker share: ZeroMQ's threads, and the answers to its question whether a key may connect."""
 
     def __init__(self, public_key: bytes, secret_key: bytes) -> None:
+        if "MALLOC_TRIM_THRESHOLD_" not in os.environ:  # each chunk gets several new buffers
+            retain_freed_heap_memory()
         self._keys = (public_key, secret_key)
         self._context = zmq.Context(io_threads=2)
         # Without a socket at this address, ZeroMQ would admit every key.
