@@ -70,6 +70,7 @@ class Coordinator(RoundProtocol):
         step: The steps that the loop has already completed.
         saved: Fields of the `JobRecord` that come from a checkpoint.
         min_nodes: Training waits while the job has fewer nodes.
+        is_pool_empty: Whether its launcher has already listened for others, and has heard none.
         review: See `JobAdapter.review`.
     """
 
@@ -85,12 +86,14 @@ class Coordinator(RoundProtocol):
         saved: Mapping[str, Any] | None = None,
         timeout: float,
         min_nodes: int = 1,
+        is_pool_empty: bool = False,
         review: Callable[[JobRecord], Advice] | None = None,
         clock: Callable[[], float] = time.time,
         new_id: Callable[[], str] = random_id,
     ) -> None:
         super().__init__(transport, node, timeout, clock)
         self.step = step
+        self._is_pool_empty = is_pool_empty
         self._review = review
         self._new_id = new_id
         self._presences: dict[str, Presence] = {}  # of the nodes that are alive or have left
@@ -157,7 +160,8 @@ class Coordinator(RoundProtocol):
                 self._rival,
             )
         limit = QUIET_SECONDS if self._transport.error else _MAX_START_SECONDS
-        if self._transport.listening_seconds() < DISCOVERY_SECONDS and self._stopwatch.seconds < limit:
+        has_listened = self._is_pool_empty or self._transport.listening_seconds() >= DISCOVERY_SECONDS
+        if not has_listened and self._stopwatch.seconds < limit:
             return False
         if self._expects_nodes() and self._stopwatch.seconds < _START_TOGETHER_SECONDS:
             return False

@@ -26,6 +26,9 @@ SILENCE_SECONDS = 5.0
 DISCOVERY_SECONDS = 1.0
 """After listening for this long, a node has heard all others that are connected."""
 
+EMPTY_POOL_VARIABLE = "GEARTRAIN_EMPTY_POOL_FILE"
+"""The internal environment variable with a file that exists while `geartrain run` knows that nobody else is there."""
+
 MessageT = TypeVar("MessageT", bound=Message)
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -36,6 +37,7 @@ from geartrain.elastic.audits import PLAN_ROUND, REPORT_ROUND
 from geartrain.elastic.averaging import average_differing
 from geartrain.elastic.broadcast import broadcast_from_main, gather_bytes
 from geartrain.elastic.coordinator import Coordinator
+from geartrain.elastic.heartbeat import EMPTY_POOL_VARIABLE
 from geartrain.elastic.protocol import RoundProtocol, random_id
 from geartrain.elastic.record_shares import may_divide_microbatches
 from geartrain.elastic.rounds import NodeRounds
@@ -203,6 +205,7 @@ class Node(ElasticNode):
             saved={name: value for name, value in setup.saved.items() if name in _SAVED_FIELDS},
             timeout=session.options.timeout,
             min_nodes=session.options.min_nodes,
+            is_pool_empty=os.path.exists(os.environ.get(EMPTY_POOL_VARIABLE, "")),
             review=None if self.adapter is None else self._review,
         )
         session.use_protocol(coordinator)

@@ -19,7 +19,13 @@ from geartrain.checkpoint.finished_runs import remove_listed_runs
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.job_record import JobRecord
 from geartrain.common.units import format_size
-from geartrain.elastic.heartbeat import describe_version_mismatch, encode_heartbeat, parse_heartbeat
+from geartrain.elastic.heartbeat import (
+    DISCOVERY_SECONDS,
+    EMPTY_POOL_VARIABLE,
+    describe_version_mismatch,
+    encode_heartbeat,
+    parse_heartbeat,
+)
 from geartrain.elastic.presence import MachineReport
 from geartrain.elastic.protocol import random_id
 from geartrain.network.connection import PersistentConnection, subject
@@ -81,6 +87,7 @@ class Launcher:
         self._meter = SpeedupMeter()
         self._record_payload = b""
         self._rival: str | None = None
+        self._has_heard_main = False
         self._machines: set[str] = set()
         self._bar = TransferBar(sys.stderr)
         self._last_event = 0
@@ -91,7 +98,7 @@ class Launcher:
         subscriptions = {
             subject("*", "job"): self._handle_offer,
             subject("*", "machine", "*"): self._handle_report,
-            subject(invite.user, "main", "*"): self._handle_record,
+            subject("*", "main", "*"): self._handle_record,
         }
         self._connection = PersistentConnection(invite, "launcher", subscriptions, _PATIENCE_SECONDS)
         # Offers must not wait behind the files of a machine that joins late.
@@ -202,6 +209,8 @@ class Launcher:
         end_file = folder / "ended"
         environment = self._environment(folder, end_file)
         environment.update(GEARTRAIN_JOIN=str(folder / "invite"), GEARTRAIN_MAIN="1")
+        empty_file = folder / "empty"
+        environment[EMPTY_POOL_VARIABLE] = str(empty_file)
         environment[ALONE_VARIABLE] = str(int(self._request.min_nodes <= 1))
         if self._is_alone:
             end_file.touch()
@@ -212,6 +221,8 @@ class Launcher:
                     if time.monotonic() >= next_offer:
                         next_offer = time.monotonic() + _OFFER_SECONDS
                         await self._renew_offer(self._offer.replace(has_ended=end_file.exists()))
+                        if not variables:  # otherwise nodes may start on this machine's other cards
+                            self._mark_empty_pool(empty_file)
                     await asyncio.sleep(_POLL_SECONDS)
         self._read_record()
         return code
@@ -240,6 +251,15 @@ class Launcher:
         finally:
             task.cancel()
             await asyncio.wait([task])
+
+    def _mark_empty_pool(self, path: Path) -> None:
+        """Listen while the script imports PyTorch, so that it need not wait for others before its first step."""
+        has_listened = self._connection.unbroken_seconds() >= DISCOVERY_SECONDS
+        with suppress(OSError):  # then the script listens itself
+            if has_listened and not (self._machines or self._has_heard_main):
+                path.touch()
+            else:
+                path.unlink(missing_ok=True)
 
     async def _run_fixed_job(self, command: list[str], folder: Path) -> int:
         request = self._request
@@ -327,7 +347,9 @@ class Launcher:
             record.open_run = None
 
     def _handle_record(self, message: Msg) -> None:
-        self._record_payload = message.data or self._record_payload  # a fast job sends too many to parse them all
+        self._has_heard_main = True
+        if message.subject.split(".")[1] == self._invite.user:  # a fast job sends too many to parse them all
+            self._record_payload = message.data or self._record_payload
 
     def _read_record(self) -> None:
         heartbeat = parse_heartbeat(self._record_payload, JobRecord)

@@ -147,6 +147,7 @@ class SimulatedNode:
         self._next_heartbeat = 0.0
         self.heard = {"main": {}, "node": {}, "machine": {}}
 
+        is_pool_empty = options.pop("is_pool_empty", False)
         node = Member(id=self.id, name=self.id, **options)
         shared = {"timeout": timeout, "clock": lambda: job.now}
         transport = _Transport(self)
@@ -157,6 +158,7 @@ class SimulatedNode:
                 self._spec,
                 step=len(checkpoint),
                 min_nodes=min_nodes,
+                is_pool_empty=is_pool_empty,
                 new_id=job.new_id,
                 **shared,
             )

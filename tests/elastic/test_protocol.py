@@ -300,6 +300,14 @@ def test_a_second_main_node_is_refused_before_its_first_step(seconds_apart):
     assert set(job.event_kinds()) == {"joined"}
 
 
+@pytest.mark.parametrize("is_pool_empty", [False, True])
+def test_a_main_node_starts_at_once_if_its_launcher_has_heard_nobody(is_pool_empty):
+    job = SimulatedJob()
+    main = job.start_main(is_pool_empty=is_pool_empty)
+    job.run(0.9)
+    assert bool(main.model) == is_pool_empty
+
+
 def test_a_main_node_that_finds_another_one_after_an_outage_trains_alone_until_that_ends():
     job = SimulatedJob()
     first, other = start_together(job)
