@@ -223,7 +223,10 @@ def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
     def script(attach, node):
         calls = node.metrics["compiled"] = []
 
+        late = node.metrics["compiled in a real step"] = []
+
         def backend(graph, inputs):
+            late.extend([] if is_extra_step() else [graph.code])
             return lambda *args: calls.append(1) or graph(*args)
 
         forward = torch.compile(lambda model, x: model(x), backend=backend, fullgraph=True)
@@ -236,6 +239,7 @@ def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
     main, other, _ = run(script, tmp_path)
     torch.testing.assert_close(main.result, train(Unattached, class_weights, epochs=2))
     assert other.rows and len(main.metrics["compiled"]) == 9  # all but the audit step
+    assert other.metrics["compiled in a real step"] == []
 
 
 def train_with_generators(attach, node, num_workers):

@@ -172,6 +172,9 @@ class Verifier(LoopObserver):
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
+            if found.division is Division.PARTS and min(map(len, warm.batches)) >= 4:
+                # `torch.compile` compiles again at a second size, and then for all. The job must not wait for that.
+                yield Trial(batches=[batch[:-2] for batch in warm.batches], conditions=Conditions.PLAIN, is_part=True)
             if seconds := (yield warm).seconds:
                 speed = warm.num_samples * self._progress.workers.ctx.num_workers / seconds
         self._node.set_finding(self._with_declarations(found), speed)
