@@ -15,7 +15,10 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader
 
 import geartrain as gt
+from geartrain.attach.elastic.device_room import check_room_for_buffers
 from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
+from tests.fake_cuda import memory
+from tests.fake_cuda.processes import with_fake_gpu
 from tests.script_nodes import run_nodes
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
@@ -150,6 +153,86 @@ def test_an_error_while_the_gradients_are_unscaled(job_server, tmp_path):
         lambda node: loop(node, target=f"{DDP}.after_backward", has_scaler=True), job_server, tmp_path
     )
     torch.testing.assert_close(weights, loop())
+
+
+def irregular_loop(node=None, **options):
+    """After `FAILING_STEP`, it skips a batch, and then its gradients overflow."""
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    job = Unattached() if node is None else gt.attach(model, optimizer, strategy="ddp", **options)
+    loader = job.shard(DataLoader(range(48), 12))
+    step = -1
+    for _ in job.epochs(3):
+        for rows in loader:
+            step = step + 1 if node is None else job.step
+            if node is not None:
+                node.on_batch(job, rows)
+            if step == FAILING_STEP + 1:
+                continue
+            optimizer.zero_grad()
+            loss = mse_loss(model(INPUTS[rows]), TARGETS[rows])
+            scaler.scale(loss * torch.inf if step == FAILING_STEP + 2 else loss).backward()
+            scaler.unscale_(optimizer)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            scaler.step(optimizer)
+            scaler.update()
+        job.mean(1.0)
+    job.finish()
+    return flat_weights(model)
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        f"{DISPATCHER}._step_without_update",
+        pytest.param(f"{PROVIDER}.skip_batch", marks=pytest.mark.slow),
+        pytest.param(f"{PROVIDER}.job_means", marks=pytest.mark.slow),
+        pytest.param("geartrain.attach.elastic.local_updates.LocalUpdates.on_clip", marks=pytest.mark.slow),
+    ],
+)
+def test_an_error_in_a_hook_that_few_loops_reach(target, job_server, tmp_path):
+    def script(node):
+        with failing(target, lambda: node.index == 0 and len(node.batches) > FAILING_STEP):
+            return irregular_loop(node)
+
+    weights, line, other = run_main(script, job_server, tmp_path)
+    assert other.rows and "ZeroDivisionError: injected" in line
+    torch.testing.assert_close(weights, irregular_loop())
+
+
+def test_an_error_in_a_checkpoint_ends_nothing(job_server, tmp_path):
+    def script(node):
+        with failing("geartrain.attach.checkpoints.periodic.write_checkpoint", lambda: True):
+            return irregular_loop(node, checkpoint_every=2)
+
+    [main] = run_nodes(under_run(script), job_server, tmp_path, count=1, join_step=None)
+    weights, lines = main.result
+    assert lines == [] and torch.equal(weights, irregular_loop())
+
+
+def test_a_loop_that_fills_its_device_gets_no_buffers(job_server, tmp_path):
+    def script(node):
+        with failing("geartrain.attach.elastic_steps.check_room_for_buffers", lambda: True, torch.OutOfMemoryError):
+            return loop(node)
+
+    weights, line, other = run_main(script, job_server, tmp_path)
+    assert not other.rows and "no memory" in line
+    torch.testing.assert_close(weights, loop())
+
+
+def test_the_room_for_buffers_is_what_the_peak_has_left():
+    def has_room(spare):
+        weight = torch.zeros(1024, device="cuda")
+        torch.zeros(8 * 1024, device="cuda")
+        memory.CAPACITY = torch.cuda.max_memory_allocated() + int(spare * weight.nbytes)
+        try:
+            check_room_for_buffers([weight])
+        except torch.OutOfMemoryError:
+            return False
+        return True
+
+    assert with_fake_gpu(lambda: [has_room(0.9), has_room(1.1)]) == [False, True]
 
 
 def test_an_error_in_attach(job_server, tmp_path):

@@ -53,7 +53,9 @@ def _bindings(num_gpus):
         "_cuda_synchronize": streams.synchronize_device,
         "_cuda_sleep": kernels.sleep,
         "_cuda_emptyCache": lambda: None,
-        "_cuda_memoryStats": lambda index: {"allocated_bytes": {"all": asdict(memory.gpu)}},
+        "_cuda_memoryStats": lambda index: {
+            key: {"all": asdict(memory.gpu)} for key in ("allocated_bytes", "reserved_bytes")
+        },
         "_cuda_resetPeakMemoryStats": memory.gpu.reset_peak,
         "_cuda_hostMemoryStats": lambda: {"allocated_bytes": asdict(memory.pinned)},
         "_cuda_resetPeakHostMemoryStats": memory.pinned.reset_peak,
