@@ -75,7 +75,7 @@ def write_card_use() -> None:
 
     given, _, path = os.environ[CARD_USE_VARIABLE].partition(":")
     visible = os.environ.get(_VISIBLE, "all")
-    count = torch.cuda.device_count() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
+    count = torch.cuda.device_count() if torch.cuda.is_initialized() else 0
     use = CardUse(
         picked=None if visible == given else _parse_names(visible),
         has_memory=[torch.cuda.max_memory_allocated(index) > 0 for index in range(count)],

@@ -49,7 +49,7 @@ _ABANDON_SECONDS = 30.0  # of its silence, after which its job is stopped
 
 
 @dataclass
-class _Slot:
+class _NodeSlot:
     """The place of one of this machine's nodes. Without a `card`, it is the only one, and sees all GPUs."""
 
     log: Path
@@ -111,7 +111,7 @@ class Machine:
         self._stored = MachineFolder(self._folder)
         self._cache = FileCache(self._stored.cache, self._send_request)
         self._job: _Job | None = None
-        self._slots = [_Slot(self._stored.log)]
+        self._slots = [_NodeSlot(self._stored.log)]
         self._receiving = asyncio.Lock()
         self._last_error: str | None = None
         self._other_version: str | None = None
@@ -157,7 +157,7 @@ class Machine:
             raise
         finally:
             await self._stop_job()
-            self._slots = [_Slot(self._stored.log, report=MachineReport(has_left=True))]
+            self._slots = [_NodeSlot(self._stored.log, report=MachineReport(has_left=True))]
             await self._publish_report()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._connection.flush(), 1.0)
@@ -255,7 +255,7 @@ class Machine:
                 await self._publish_report()
                 await asyncio.wait([job.task], timeout=_REPORT_SECONDS)
         job.task = None
-        self._slots = [_Slot(self._stored.log)]
+        self._slots = [_NodeSlot(self._stored.log)]
 
     async def _send_request(self, payload: bytes) -> None:
         if self._job is not None:
@@ -273,13 +273,13 @@ class Machine:
         if job.ranks is None and job.offer.is_single_script and self._num_workers is None:
             cards = await asyncio.to_thread(visible_cards)
         if len(cards) > 1:
-            further = [_Slot(self._stored.log_of(card), card) for card in cards[1:]]
-            self._slots = [_Slot(self._stored.log, cards[0]), *further]
+            further = [_NodeSlot(self._stored.log_of(card), card) for card in cards[1:]]
+            self._slots = [_NodeSlot(self._stored.log, cards[0]), *further]
         async with asyncio.TaskGroup() as group:
             for slot in self._slots:
                 group.create_task(self._keep_node(job, slot))
 
-    async def _keep_node(self, job: _Job, slot: _Slot) -> None:
+    async def _keep_node(self, job: _Job, slot: _NodeSlot) -> None:
         """Run a node until its training has ended. After a failure, wait longer each time."""
         backoff = FIRST_BACKOFF_SECONDS
         while True:
@@ -301,7 +301,7 @@ class Machine:
             await asyncio.sleep(backoff)
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
-    async def _try_node(self, job: _Job, slot: _Slot) -> str | None:
+    async def _try_node(self, job: _Job, slot: _NodeSlot) -> str | None:
         """Run the node once, in a new folder, and return why it has failed, if it has."""
         with ExitStack() as cleanup:  # not before an error is described, because it frees space
             try:
@@ -319,7 +319,7 @@ class Machine:
                 return self._stored.describe_error(error)[:MAX_ERROR_LENGTH]
         return None
 
-    async def _receive(self, job: _Job, slot: _Slot) -> Manifest:
+    async def _receive(self, job: _Job, slot: _NodeSlot) -> Manifest:
         job.received = job.offer.manifest
         try:
             manifest = Manifest.model_validate_json(await self._cache.read(job.received))
@@ -351,7 +351,7 @@ class Machine:
         if problem is not None:
             raise RunError("{}", problem)
 
-    async def _run_ranks(self, job: _Job, slot: _Slot, node: HelperNode) -> None:
+    async def _run_ranks(self, job: _Job, slot: _NodeSlot, node: HelperNode) -> None:
         """Wait for an attempt of a fixed job, and run this machine's ranks until they or the attempt end."""
         assert job.offer.fixed is not None and job.ranks is not None, "it is a fixed job"
         kind = job.offer.fixed.kind

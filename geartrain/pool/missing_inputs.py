@@ -94,7 +94,7 @@ def _advise_on(word: str, selection: FileSelection) -> str | None:
         return None
     advice = f"{name} was not sent; to send it, use {_include(name)}"
     if os.path.isfile(path) and not folder.is_relative_to(path.parent) and path.parent != home:
-        advice += f", or `--include {_quote(os.path.dirname(name))}` for its whole folder"
+        advice += f", or {_include(os.path.dirname(name))} for its whole folder"
     return advice
 
 

@@ -9,8 +9,8 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from geartrain.cli.doctor.loopback_nodes import run_on_two_nodes
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.pool.loopback_nodes import run_on_two_nodes
 from geartrain.pool.nats_program import find_nats_server
 
 SCRIPT = Path(__file__).with_name("trial_script.py")
@@ -20,7 +20,7 @@ _VERIFIED = "is verified"
 
 
 @dataclass(frozen=True)
-class Trial:
+class RunTrial:
     """One run of `trial_script.py`.
 
     Attributes:
@@ -65,11 +65,11 @@ class Trial:
 
 
 TRIALS = {
-    "exact run": Trial("ddp", 1e-4),
-    "16-bit run": Trial("ddp:codec=bf16", 5e-3),
-    "8-bit run": Trial("ddp:codec=int8,adaptive_bits=true", 0.02),
-    "4-bit run": Trial("ddp:codec=int4,adaptive_bits=true", 0.1),
-    "look-ahead": Trial("ddp:codec=int4,adaptive_bits=true,delay=1,delay_after=4", 0.1),
-    "QLoRA run": Trial("ddp", 0.1, model="qlora"),
+    "exact run": RunTrial("ddp", 1e-4),
+    "16-bit run": RunTrial("ddp:codec=bf16", 5e-3),
+    "8-bit run": RunTrial("ddp:codec=int8,adaptive_bits=true", 0.02),
+    "4-bit run": RunTrial("ddp:codec=int4,adaptive_bits=true", 0.1),
+    "look-ahead": RunTrial("ddp:codec=int4,adaptive_bits=true,delay=1,delay_after=4", 0.1),
+    "QLoRA run": RunTrial("ddp", 0.1, model="qlora"),
 }
 """The exchanges among which `auto` chooses, by the names of their checks, and QLoRA with a paged 8-bit optimizer."""

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.cli.doctor.node_checks import NodeCheck, Outcome, check_codecs, check_device, check_link, run_check
-from geartrain.cli.doctor.run_trials import TRIALS, Trial
+from geartrain.cli.doctor.run_trials import TRIALS, RunTrial
 from geartrain.common.errors import ConfigurationError, GeartrainError, PreemptedError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
@@ -317,7 +317,7 @@ def _run_self_test(
     return save()
 
 
-def _check_trial(name: str, trial: Trial, device: str) -> NodeCheck:
+def _check_trial(name: str, trial: RunTrial, device: str) -> NodeCheck:
     if (obstacle := trial.find_obstacle()) is not None:
         return NodeCheck(name=name, outcome="skipped", summary=obstacle)
     return run_check(name, partial(trial.run, device))
