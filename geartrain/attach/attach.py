@@ -65,8 +65,8 @@ def attach(
 
     Worker 0 first broadcasts its parameters, buffers and optimizer state. `job.shard` then divides each batch among the
     workers. On a fixed cluster, each may instead load its own batches, as with DistributedDataParallel. The loop
-    computes a mean loss, and divides it by the number of accumulation steps, as it would in a single process. For a
-    summed loss, give `job.shard` or `job.steps` the argument `loss_reduction="sum"`.
+    computes its loss, and divides it by the number of accumulation steps, as it would in a single process. `job.shard`
+    tests how that loss may be divided. Any other loop needs a mean, or gives `job.steps` a `loss_reduction`.
 
     Each `optimizer.step()` ends a step in the run record, so the loop should not mark steps itself. In addition to the
     strategy's own communication, attaching costs one broadcast of the model and two all-gathers of at most 40

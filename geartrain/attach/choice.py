@@ -24,5 +24,8 @@ class ChoosesStrategy(Protocol):
     def set_remaining_steps(self, count: int) -> None:
         """Say how many more steps the loop will take, if that is known."""
 
+    def ignore_step_time(self) -> None:
+        """Say that the step which begins has unusual shares, so that its time says nothing about later ones."""
+
     def use_shared_order(self) -> None:
         """Say that the job divides each global batch, so that all workers' samples have the same distribution."""

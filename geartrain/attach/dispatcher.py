@@ -79,6 +79,12 @@ class LoopObserver:
     def before_gradients(self) -> None:
         """Called in each backward pass, before the strategy sees any of its gradients."""
 
+    def after_gradients(self) -> None:
+        """Called at the end of each backward pass."""
+
+    def before_sync(self) -> None:
+        """Called before the strategy synchronizes the gradients."""
+
     def on_clip(self, limit: str) -> None:
         """Called with a description of a limit at which the loop clips, such as "norm 1"."""
 
@@ -200,6 +206,15 @@ class HookDispatcher:
         if is_solo:
             self.step_hooks.release_buffers()
 
+    @contextmanager
+    def observing(self, observer: LoopObserver) -> Iterator[None]:
+        """Report to `observer` during this block."""
+        self.add_observer(observer)
+        try:
+            yield
+        finally:
+            self._observers = [each for each in self._observers if each is not observer]
+
     def _follow_look_ahead(self) -> None:
         self._remove_look_ahead()
         if self.step_hooks.look_ahead is not None:
@@ -312,6 +327,8 @@ class HookDispatcher:
             self.step_hooks.on_grad_ready(parameter, last=last)
 
     def end_backward(self, *, last: bool) -> None:
+        for observer in self._observers:
+            observer.after_gradients()
         if self.look_ahead is not None:
             self.look_ahead.on_backward_end()
         if last:
@@ -329,6 +346,8 @@ class HookDispatcher:
                 self._sync_gradients()
 
     def _sync_gradients(self) -> None:
+        for observer in self._observers:
+            observer.before_sync()
         if self._stepped_optimizers:
             self.guard.on_sync_between_optimizers()
         if self._num_step_syncs:

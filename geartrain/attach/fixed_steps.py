@@ -34,7 +34,9 @@ class FixedSteps:
         self._dispatcher = progress.dispatcher
         self._workers = progress.workers
         self._uneven_share: BatchShare | None = None
+        self._share: BatchShare | None = None  # the last one that was given
         self._takes_whole = False
+        self._has_measured = False
         self._timings: list[tuple[int, Stopwatch]] = []  # the samples and the time of each measured step
 
     # --- before the first step ---
@@ -70,10 +72,12 @@ class FixedSteps:
     def next_share(self) -> BatchShare | None:
         if self._progress.num_ended_steps == 1 and self._has_batch_for_each_worker:
             self._takes_whole = all(self._workers.all_gather(self._progress.asks_for_step_ends))
-        if self._progress.num_ended_steps == _MEASURED_STEPS and self._splits_by_speed:
+        if len(self._timings) == _MEASURED_STEPS and not self._has_measured:
+            self._has_measured = True
             self._divide_unevenly()
         share = self._uneven_share or self._progress.whole_batch()
-        return replace(share, is_whole=True) if self._takes_whole else share
+        self._share = replace(share, is_whole=True) if self._takes_whole else share
+        return self._share
 
     @property
     def _has_batch_for_each_worker(self) -> bool:
@@ -90,7 +94,7 @@ class FixedSteps:
 
     @property
     def is_timed(self) -> bool:
-        return self._progress.num_ended_steps < _MEASURED_STEPS and self._splits_by_speed
+        return not self._has_measured and self._splits_by_speed
 
     @property
     def total_local_samples(self) -> int:
@@ -120,7 +124,7 @@ class FixedSteps:
         )
 
     def end_step(self, step: OpenStep, save_before_exit: Callable[[], None]) -> None:
-        if self._progress.num_ended_steps <= _MEASURED_STEPS and self._splits_by_speed:
+        if self.is_timed and step.share is self._share:  # the split test gives other shares
             self._timings.append((step.work.num_samples, self._dispatcher.stopwatch))
 
     def job_means(self, means: Sequence[float]) -> list[float]:

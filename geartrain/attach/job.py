@@ -110,9 +110,9 @@ class AttachedJob:
             loss_reduction: Whether the loss is the "mean" or the "sum" over those samples. For a sum, gradients are
                 multiplied by the global batch size over this worker's. Every term of the loss must then be such a
                 sum: a penalty on the weights would count once per worker. FSDP models need a mean.
-                By default a mean is assumed, and the first backward pass raises if it finds a sum.
-            coupled_loss: By default, one of the first backward passes raises if the loss compares the samples of a
-                batch, as with in-batch negatives. With False, each worker compares only those of its share.
+                By default the split test finds the weighting. Where it cannot run, a mean is assumed.
+            coupled_loss: False accepts any split, without a test. By default, a loss that changes when its batch is
+                divided gets whole batches, or on a fixed cluster that lacks enough of them, an error.
 
         Raises:
             StrategyError: If the loader does not form batches or is already distributed, or the job has a loader.
@@ -198,7 +198,7 @@ class AttachedJob:
         Args:
             batch_size: The global size of each backward pass, of which this worker takes the rows `share`. Without it,
                 the loop reads a sharded loader, or each worker loads its own batches.
-            max_share, loss_reduction, coupled_loss: See `shard`.
+            max_share, loss_reduction, coupled_loss: See `shard`. The loss of rows is not tested.
 
         Raises:
             StrategyError: If an earlier call has already taken these steps.
@@ -267,8 +267,8 @@ class AttachedJob:
     def set_loss_denominator(self, count: float | Tensor) -> None:
         """Weight this worker by the items, such as tokens, over which its loss of this step is a mean.
 
-        Call it once per step, before the last backward pass. Otherwise workers count by their samples, and the
-        job warns if it finds such a mean.
+        Call it once per step, before the last backward pass. Otherwise workers count by their samples, or as the split
+        test of `shard` has found.
         """
         self._check_attached()
         self.driver.set_loss_denominator(float(count))

@@ -345,6 +345,7 @@ class ShardedLoader:
         factors = gradient_factors(microbatches, None if self._progress.plan.is_under_library else len(samples.batches))
         verifier = self._driver.provider.verifier
         is_found_summed = verifier is not None and verifier.is_loss_summed and not is_trial
+        is_found_summed |= self._driver.division is not None and self._driver.division.is_loss_summed
         if (self._is_loss_summed or is_found_summed) and not work.is_whole:
             factors = self._factors_for_sums(factors, samples, microbatches)
         step = LoadedStep(

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -19,7 +19,6 @@ from torch import Tensor
 
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare, WorkPlan
-from geartrain.attach.dispatcher import LoopObserver
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.attach.wrappers.detection import is_only_fsdp, is_sharded
@@ -29,8 +28,8 @@ from geartrain.core.strategy import Strategy
 from geartrain.pool.environment import script_seed
 
 if TYPE_CHECKING:
+    from geartrain.attach.division.batch_division import BatchDivision
     from geartrain.attach.elastic.node_noise import NodeNoise
-    from geartrain.attach.guards.loss_guard import LossGuard
     from geartrain.attach.row_data import RowData
     from geartrain.attach.verification.loop_data import LoopData
     from geartrain.attach.verification.verifier import Verifier
@@ -153,12 +152,13 @@ class StepObserver:
         """Called once, even after an error."""
 
 
-class StepDriver(LoopObserver):
+class StepDriver:
     """Gives a user's loop its steps.
 
     Attributes:
         observer: Writes the job's own checkpoints, if it has any.
         has_started: Whether the first step has been prepared.
+        division: Tests the loss, if this launch has several workers and no main node besides.
     """
 
     def __init__(self, progress: Progress, provider: StepProvider, strategy: Strategy) -> None:
@@ -173,6 +173,11 @@ class StepDriver(LoopObserver):
         self._stop_loading: Callable[[], None] = lambda: None
         self._num_skipped_batches = 0
         self._noise: NodeNoise | None = None
+        self.division: BatchDivision | None = None
+        if self.ctx.num_workers > 1 and self.ctx.node_role.owns_run:
+            from geartrain.attach.division import batch_division  # a single worker never needs it
+
+            self.division = batch_division.BatchDivision(progress, strategy)
 
     @property
     def step(self) -> int:
@@ -226,6 +231,8 @@ class StepDriver(LoopObserver):
             if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
                 yield from self.provider.make_up_lost_shares(load_past)
             work, item = load(step.share)
+            if data is not None and self.division is not None:
+                work, item = self.division.load(work, item, data)
             if data is not None and verifier is not None:
                 # In an audit step, other nodes first compute the main node's share, in iterations without an update.
                 with self.dispatcher.shield:
@@ -241,7 +248,8 @@ class StepDriver(LoopObserver):
 
             # The script runs forward, backward, its optimizers and its schedulers. The dispatcher lets the strategy
             # exchange gradients at the end of backward, or weights after the update.
-            yield item
+            with nullcontext() if self.division is None else self.division.around_body(work):
+                yield item
 
             if self.progress.open_step is not step:  # something that needs a whole step has ended it, like a checkpoint
                 continue
@@ -270,8 +278,7 @@ class StepDriver(LoopObserver):
     def begin_step(self) -> OpenStep | None:
         """Open the next step, unless one is open and not yet taken. Return None if the job has no more."""
         progress = self.progress
-        if self.provider.verifier is not None:
-            self.provider.verifier.end_extra_step()
+        self._end_tests()
         progress.schedules.release()
         self.end_step_if_taken()
         self._settle_abandoned_step()
@@ -297,7 +304,14 @@ class StepDriver(LoopObserver):
         share = self.provider.next_share()
         if share is None and not self.dispatcher.shield.is_down:
             self.dispatcher.shield.check()  # the node may have lost its job
-        return share
+        return share if share is None or self.division is None else self.division.next_share(share)
+
+    def _end_tests(self) -> None:
+        """The script may have left its loop, and kept the iterator."""
+        if self.provider.verifier is not None:
+            self.provider.verifier.end_extra_step()
+        if self.division is not None:
+            self.division.end_body()
 
     def _shielded(self, action: Callable[[], None]) -> None:
         """Run something that only sharing needs, outside of the script's passes."""
@@ -388,7 +402,8 @@ class StepDriver(LoopObserver):
     def planned_share(self, steps_ahead: int) -> BatchShare:
         """Return the share that the step `steps_ahead` after the open one will have, as far as that is known."""
         assert self.progress.open_step is not None, "a step is open"
-        return self.provider.planned_share(self.progress.open_step, steps_ahead)
+        share = self.provider.planned_share(self.progress.open_step, steps_ahead)
+        return share if self.division is None else self.division.adapt(share)
 
     @cached_property
     def row_data(self) -> RowData:
@@ -417,22 +432,6 @@ class StepDriver(LoopObserver):
 
     # --- losses and metrics ---
 
-    @cached_property
-    def _loss_guard(self) -> LossGuard:
-        from geartrain.attach.guards.loss_guard import LossGuard  # a single worker never needs it
-
-        return LossGuard(self.progress.model, self.dispatcher.strategy_loop.num_microbatches)
-
-    def on_loss(self, loss: Tensor) -> None:
-        step = self.progress.open_step
-        # Other nodes run the split test of a loader. Nothing does for the workers of one launch.
-        is_tested = self.provider.verifier is not None and self.progress.plan.dataset is not None
-        if is_tested and not (self.ctx.node_role.owns_run and self.ctx.num_workers > 1):
-            return
-        if step is not None and not step.work.is_whole and (microbatches := step.work.microbatches):
-            microbatch = microbatches[self.dispatcher.backward.num_passes % len(microbatches)]
-            self._loss_guard.observe(loss, len(microbatch.samples), self.progress.plan)
-
     def set_loss_denominator(self, count: float) -> None:
         """Implement `AttachedJob.set_loss_denominator`."""
         step = self.progress.open_step
@@ -443,7 +442,8 @@ class StepDriver(LoopObserver):
             )
         if self.progress.plan.loss_reduction == "sum":
             raise StrategyError('with loss_reduction="sum", the loss has no denominator; remove set_loss_denominator')
-        self._loss_guard.note_denominator()
+        if self.division is not None:
+            self.division.note_items(count)
         if self.dispatcher.shield.is_void:
             self.dispatcher.shield.on_items(count)
             return
@@ -484,8 +484,6 @@ class StepDriver(LoopObserver):
             self.dispatcher.use_shared_order()
         self.provider.prepare_shares()
         self._stop_loading = stop_loading
-        if not self.workers.is_alone:
-            self.dispatcher.add_observer(self)
 
     def _check_plan(self, plan: WorkPlan) -> None:
         if self.progress.plan.batch is not None or self.has_started:
@@ -554,21 +552,24 @@ class StepDriver(LoopObserver):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        own = self.provider.state_dict()
+        own = self.provider.state_dict() | ({} if self.division is None else self.division.state_dict())
         return self.progress.state_dict() | own
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
         self.provider.load_state_dict(state)
+        if self.division is not None:
+            self.division.load_state_dict(state)
         self.progress.load_state_dict(state)
 
     def finish(self) -> None:
         """Run the strategy's last exchanges."""
-        if self.provider.verifier is not None:
-            self.provider.verifier.end_extra_step()
+        self._end_tests()
         self.end_step_if_taken()
         self._settle_abandoned_step()
         self.progress.schedules.release()
+        if self.division is not None:
+            self.division.update_testers()
         if self._num_skipped_batches > 0 and self.ctx.rank == 0:
             logger.warning(
                 "The loop has skipped %d of its %d steps, without an update",
@@ -584,6 +585,8 @@ class StepDriver(LoopObserver):
     def close(self) -> None:
         """Stop giving out steps. Called once, even after an error."""
         with self.provider.closing():
+            if self.division is not None:
+                self.division.end_body()
             self.progress.stop()
             if self.step > 0:
                 _TRAINED_OPTIMIZERS.update(self.dispatcher.optimizers)

@@ -36,14 +36,18 @@ class Workers:
 
     def all_gather(self, value: float) -> list[float]:
         """Return the value of each worker."""
+        return [values[0] for values in self.all_gather_each([value])]
+
+    def all_gather_each(self, values: Sequence[float]) -> list[list[float]]:
+        """Return the values of each worker. All must have equally many."""
         if self.ctx.num_workers == 1:
-            return [value]
+            return [list(values)]
         # As bytes, because some devices have no float64.
-        sent = torch.tensor([value], dtype=torch.float64, device="cpu").view(torch.uint8).to(self.ctx.device)
+        sent = torch.tensor(values, dtype=torch.float64, device="cpu").view(torch.uint8).to(self.ctx.device)
         gathered = [torch.empty_like(sent) for _ in range(self.ctx.num_workers)]
         dist.all_gather(gathered, sent, group=self._group)
-        values: list[float] = torch.cat(gathered).cpu().view(torch.float64).tolist()
-        return values
+        rows: list[list[float]] = torch.stack(gathered).cpu().view(torch.float64).tolist()
+        return rows
 
     def means(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value over the workers."""

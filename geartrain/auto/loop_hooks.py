@@ -54,6 +54,9 @@ class ElasticLoopHooks(AdaptiveHooks):
     def set_remaining_steps(self, count: int) -> None:
         return
 
+    def ignore_step_time(self) -> None:
+        return
+
     def state_dict(self) -> dict[str, Any]:
         return {**super().state_dict(), CHOICE_KEY: str(self.exchange)}
 
@@ -72,6 +75,7 @@ class FixedLoopHooks(SwitchingHooks):
         self._has_shared_order = False
         self._remaining_steps: int | None = None
         self._step_times: list[float] = []
+        self._ignores_step = False
         self._has_chosen = ctx.uses_meta_tensors or ctx.num_workers == 1
         # Without overlap, the time until the end of backward is all compute.
         self.start(ctx, loop, replace(rule.EXACT, overlap=self._has_chosen))
@@ -88,6 +92,9 @@ class FixedLoopHooks(SwitchingHooks):
     def set_remaining_steps(self, count: int) -> None:
         self._remaining_steps = count
 
+    def ignore_step_time(self) -> None:
+        self._ignores_step = True
+
     def _start_stopwatch(self) -> None:
         self._stopwatch = self._ctx.stopwatch(self._parameters[0].device)
         self._stopwatch.start()
@@ -101,7 +108,9 @@ class FixedLoopHooks(SwitchingHooks):
         super().after_step()
         if self._has_chosen:
             return
-        self._step_times.append(float(self._stopwatch))
+        if not self._ignores_step:
+            self._step_times.append(float(self._stopwatch))
+        self._ignores_step = False
         self._start_stopwatch()
         if len(self._step_times) == _TIMED_STEPS:
             self._adopt(self._choose())

@@ -83,7 +83,7 @@ def test_under_auto_a_fixed_cluster_divides_its_batch_once(slowdown, shares):
         sizes = []
         with gt.attach(model, optimizer, strategy="auto:exact=true", ctx=ctx) as job:
             for inputs in job.shard(torch.utils.data.DataLoader(torch.ones(6000, 1), batch_size=100)):
-                slow_rank = 1 if job.step < 10 else 0
+                slow_rank = 1 if job.step < 30 else 0
                 ctx.clock.sleep(len(inputs) * (slowdown if ctx.rank == slow_rank else 1))
                 sizes.append(len(inputs))
                 optimizer.zero_grad()
@@ -91,7 +91,8 @@ def test_under_auto_a_fixed_cluster_divides_its_batch_once(slowdown, shares):
                 optimizer.step()
         return sizes
 
-    assert list(run(main)) == [[50] * 5 + [share] * 55 for share in shares]
+    after_split_test = [sizes[19:] for sizes in run(main)]
+    assert after_split_test == [[50] * 5 + [share] * 36 for share in shares]
 
 
 @given(
@@ -210,7 +211,7 @@ def test_the_order_follows_what_the_first_worker_draws_between_epochs(options):
 def test_peeking_uses_no_step_and_a_break_starts_a_new_epoch():
     def main(ctx):
         model, optimizer, job = start()
-        loader = job.shard(DataLoader(DATASET, 2))
+        loader = job.shard(DataLoader(DATASET, 2), coupled_loss=False)
         next(iter(loader))
         seen = []
         for _ in range(2):

@@ -85,8 +85,9 @@ def run(main):
     return SIMULATED.run(main, CLUSTER, workers=2).results
 
 
-def test_a_sharded_loop_equals_the_plain_rule_and_sees_only_shared_weights():
-    """With unequal shares, accumulation, and a pause at the end of each epoch."""
+@pytest.mark.parametrize("coupled_loss", [False, None])
+def test_a_sharded_loop_equals_the_plain_rule_and_sees_only_shared_weights(coupled_loss, caplog):
+    """With unequal shares or the split test, accumulation, and a pause at the end of each epoch."""
 
     def main(ctx):
         parts = Parts()
@@ -95,7 +96,7 @@ def test_a_sharded_loop_equals_the_plain_rule_and_sees_only_shared_weights():
         history = []
         shares = []
         with parts.attach(ctx, num_microbatches=2) as job:
-            loader = job.shard(DataLoader(TensorDataset(INPUTS[:40]), batch_size=5))
+            loader = job.shard(DataLoader(TensorDataset(INPUTS[:40]), batch_size=5), coupled_loss=coupled_loss)
             for _ in job.epochs(2):
                 for index, (inputs,) in enumerate(loader):
                     shares.append(inputs)
@@ -106,11 +107,12 @@ def test_a_sharded_loop_equals_the_plain_rule_and_sees_only_shared_weights():
         return history, shares, len(hook_calls)
 
     results = run(main)
+    trainers = results if coupled_loss is False else results[:1]  # the other one computes trials
     steps = []
     for step in range(8):
-        own = [torch.cat(shares[2 * step : 2 * step + 2]) for _, shares, _ in results]
+        own = [torch.cat(shares[2 * step : 2 * step + 2]) for _, shares, _ in trainers]
         steps.append([(len(inputs) / 10, inputs) for inputs in own])
-    assert steps[0][0][0] != 0.5
+    assert steps[0][0][0] != 0.5 and not caplog.records
     for history, _, num_hook_calls in results:
         torch.testing.assert_close(history, plain_history(steps, pauses=[3]))
         assert num_hook_calls == 8

@@ -87,7 +87,7 @@ def test_a_loop_that_shares_one_dataset_looks_ahead_and_prints_its_choice_once(
             model = mlp()
         optimizers = create_optimizers(model)
         with gt.attach(model, optimizers, ctx=ctx) as job:
-            loader = job.shard(torch.utils.data.DataLoader(torch.eye(64), batch_size=16))
+            loader = job.shard(torch.utils.data.DataLoader(torch.eye(64), batch_size=16), coupled_loss=False)
             for _ in job.epochs(3):
                 for index, inputs in enumerate(loader):
                     ctx.clock.sleep(0.05)
@@ -113,7 +113,8 @@ def test_a_loop_that_later_leaves_out_an_optimizer_stops_looking_ahead():
         first, second = (torch.optim.SGD(layer.parameters(), lr=0.1) for layer in (model[0], model[2]))
         sums = []
         with gt.attach(model, [first, second], ctx=ctx) as job:
-            for step, inputs in enumerate(job.shard(torch.utils.data.DataLoader(torch.eye(64).repeat(3, 1), 16))):
+            loader = job.shard(torch.utils.data.DataLoader(torch.eye(64).repeat(3, 1), 16), coupled_loss=False)
+            for step, inputs in enumerate(loader):
                 ctx.clock.sleep(0.05)
                 model.zero_grad()
                 model(inputs).square().mean().backward()

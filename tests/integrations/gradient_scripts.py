@@ -100,14 +100,14 @@ class PartlySummedItems(SummedItems):
         return {"loss": super().forward(labels, num_items_in_batch)["loss"] + 0.5 * mean}
 
 
-def own_loop(recipe, model, strategy=None):
+def own_loop(recipe, model, strategy=None, **shard_options):
     """It clips scaled gradients with a scaled limit, and divides even a short step by the full accumulation."""
     optimizer = model.build_optimizer()
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=3)
     clip = {"norm": nn.utils.clip_grad_norm_, "value": nn.utils.clip_grad_value_}[recipe.clip_by]
     attach = gt.attach if strategy else Unattached
     job = attach(model, optimizer, strategy=strategy, scaler=scaler, num_microbatches=recipe.accumulation)
-    loader = job.shard(DataLoader(range(ROWS), BATCH))
+    loader = job.shard(DataLoader(range(ROWS), BATCH), **shard_options)
     for _ in job.epochs(EPOCHS):
         for count, rows in enumerate(loader, 1):
             scaler.scale(model(rows)["loss"] / recipe.accumulation).backward()

@@ -2,6 +2,7 @@
 
 import importlib.util
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -72,13 +73,15 @@ def test_a_short_last_accumulation_has_the_weight_of_the_plain_script(script, mo
         torch.testing.assert_close(shared.batch_ends, plain.batch_ends)  # what a moving average in that hook sees
 
 
-def test_a_short_last_accumulation_has_that_weight_on_a_fixed_cluster():
+@pytest.mark.parametrize(("coupled_loss", "first_share"), [(False, 0.5), (None, 1)])  # None begins with the split test
+def test_a_short_last_accumulation_has_that_weight_on_a_fixed_cluster(coupled_loss, first_share):
     """`test_libraries.py` compares the Trainer and Lightning with their own DDP."""
     models = [Regression(), Regression()]  # here, since the workers share the global generator
-    SIMULATED.run(lambda ctx: own_loop(SHORT_LAST_STEP, models[ctx.rank], "ddp"), CLUSTER, workers=2)
+    loop = partial(own_loop, SHORT_LAST_STEP, strategy="ddp", coupled_loss=coupled_loss)
+    SIMULATED.run(lambda ctx: loop(models[ctx.rank]), CLUSTER, workers=2)
     plain = trained(own_loop, SHORT_LAST_STEP, Regression)
+    assert models[0].num_samples == plain.num_samples * first_share
     for shared in models:
-        assert shared.num_samples == plain.num_samples / 2
         torch.testing.assert_close(flat_weights(shared), flat_weights(plain))
 
 

@@ -24,9 +24,8 @@ class WorkPlan:
         local_samples: The size of this node's own dataset, if each node has one.
         dataset: The training data, if it is known. Unless it is local, it must be equal on all nodes.
         prefetch_steps: How many steps the loader's processes load ahead.
-        loss_reduction: How the loop's loss combines the samples of a batch. None assumes a mean, and checks that.
-        coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None checks
-            that the loss does not compare the samples of a batch.
+        loss_reduction: How the loop's loss combines the samples of a batch. None leaves that to the split test.
+        coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None tests it.
         is_under_library: Whether the loop is a library's, which has no `loss_reduction`.
     """
 

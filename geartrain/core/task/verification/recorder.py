@@ -50,7 +50,7 @@ class StepRecorder:
             if is_dtensor(parameter):
                 self._handles.append(parameter.register_post_accumulate_grad_hook(partial(self._add_shard, group)))
             else:
-                self._nodes.append(_accumulator(parameter))
+                self._nodes.append(gradient_accumulator(parameter))
                 self._handles.append(self._nodes[-1].register_prehook(partial(self._add, group)))
 
     def observe(self, loss: Tensor) -> None:
@@ -103,8 +103,8 @@ class StepRecorder:
         return StepSummary(projections=projections, loss=loss if math.isfinite(loss) else 0.0, has_16_bits=has_16_bits)
 
 
-def _accumulator(parameter: nn.Parameter) -> Any:
-    """A GAN may have frozen the parameter for the moment."""
+def gradient_accumulator(parameter: nn.Parameter) -> Any:
+    """Return the autograd node that adds to `.grad`. A GAN may have frozen the parameter for the moment."""
     requires_grad = parameter.requires_grad
     node = get_gradient_edge(parameter.requires_grad_(True)).node
     parameter.requires_grad_(requires_grad)
