@@ -122,7 +122,7 @@ def test_each_sample_has_the_weight_that_it_has_in_one_process(sizes, nodes, spl
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=4), st.integers(0, 4), st.booleans())
 def test_a_whole_share_has_only_whole_batches_even_as_fillers(sizes, count, has_all_passes):
-    batches = share_ranges(sizes)
+    batches = [list(rows) for rows in share_ranges(sizes)]
     counted = []
     for start, stop in [(0, 9 * count), (9 * count, 36)]:
         share = work_split.BatchShare(start=start, stop=stop, batch=36, is_whole=True, has_all_passes=has_all_passes)
