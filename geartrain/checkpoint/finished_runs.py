@@ -32,11 +32,14 @@ def list_finished_run(launch_folder: Path, run: Path) -> None:
         file.write(os.fsencode(run) + b"\0")
 
 
-def remove_listed_runs(launch_folder: Path) -> None:
-    """Call after the script has exited with 0."""
+def remove_listed_runs(launch_folder: Path) -> bool:
+    """Call after the script has exited with 0. Return whether it has listed any."""
+    names = []
     with suppress(FileNotFoundError):
-        for name in (launch_folder / _LIST_FILE).read_bytes().split(b"\0")[:-1]:
-            remove_run(Path(os.fsdecode(name)))
+        names = (launch_folder / _LIST_FILE).read_bytes().split(b"\0")[:-1]
+    for name in names:
+        remove_run(Path(os.fsdecode(name)))
+    return bool(names)
 
 
 def remove_run(run: Path) -> None:

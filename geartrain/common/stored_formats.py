@@ -142,6 +142,11 @@ def _add_nodes(record: dict[str, Any]) -> dict[str, Any]:
     return {**record, "last_run": record["last_run"] and {**record["last_run"], "nodes": None}}
 
 
+def _add_end(record: dict[str, Any]) -> dict[str, Any]:
+    """Version 4 did not note how the run has ended."""
+    return {"is_finished": False, **record}
+
+
 def _add_workers_to_trials(grid: dict[str, Any]) -> dict[str, Any]:
     """Version 4 tuned only one worker."""
     trials = [{**trial, "workers": 1} for trial in grid.pop("one_worker_trials", [])]
@@ -173,6 +178,6 @@ POOL = StoredFormat(description="pool file")
 """The credentials of a pool's server, the note about its process, and its lists of machines and recent jobs."""
 
 LAST_RUN = StoredFormat(
-    description="record of the last run", migrations=(_add_trainings, _add_searches_and_seeds, _add_nodes)
+    description="record of the last run", migrations=(_add_trainings, _add_searches_and_seeds, _add_nodes, _add_end)
 )
 """What `geartrain run` remembers of a working folder."""

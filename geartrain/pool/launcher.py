@@ -134,8 +134,9 @@ class Launcher:
                     self._remember_outputs()
                     raise
                 result = self._meter.describe(time.monotonic() - begin)
-                if code == 0:
-                    remove_listed_runs(Path(folder))
+                if code == 0 and remove_listed_runs(Path(folder)):
+                    with suppress(OSError, GeartrainError), self._record_file.edit() as record:
+                        record.is_finished = True
             await report_job(self._connection, self._invite, self._offer.id, self._offer.name, begin, code, result)
             await self._end_offer()
             self._remember_outputs()
@@ -334,6 +335,7 @@ class Launcher:
             if record.last_run is None or record.last_run.command != self._request.command:
                 record.is_new_experiment = not self._resume
             record.last_run = self._request
+            record.is_finished = False
             record.outputs = self._shipment.outputs
             record.open_run = self._shipment.selection.listing()
             record.seed = self._manifest.seeds.seed

@@ -81,6 +81,7 @@ class LastRunRecord(BaseModel, extra="forbid"):
 
     Attributes:
         is_new_experiment: Whether the command of `last_run` was first started without `--resume`.
+        is_finished: Whether that run has ended well, and its checkpoints were therefore deleted.
         open_run: The files from before a run whose outputs have not been noted, as after a power cut. That run was
             last alive at the modification time of the record.
         searched: The `SecretSearch.clean` of the last run.
@@ -91,6 +92,7 @@ class LastRunRecord(BaseModel, extra="forbid"):
 
     last_run: RunRequest | None
     is_new_experiment: bool = False
+    is_finished: bool = False
     open_run: FileListing | None = None
     outputs: dict[str, int] = {}
     hashes: dict[str, KnownHash] = {}

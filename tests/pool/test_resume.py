@@ -58,3 +58,26 @@ def test_the_outputs_of_a_killed_run_are_not_sent(tmp_path):
         (machines.folder("desktop") / "train.py").write_text(KILLING_SCRIPT)
         machines.start("desktop", "run", "train.py").wait(-signal.SIGKILL)
         machines.start("desktop", "run", "--resume").wait(0)
+
+
+# It stands for a loop, whose `finish` lists its temporary checkpoints.
+FINISHING_SCRIPT = """
+import os, pathlib, sys
+from geartrain.checkpoint.finished_runs import list_finished_run
+print("has trained")
+list_finished_run(pathlib.Path(os.environ["GEARTRAIN_END_FILE"]).parent, pathlib.Path("runs/script/run-1"))
+sys.exit(os.path.exists("broken"))
+"""
+
+
+def test_a_finished_run_is_not_trained_again(tmp_path):
+    with Machines(tmp_path) as machines:
+        project = machines.folder("desktop")
+        (project / "train.py").write_text(FINISHING_SCRIPT)
+        machines.run("desktop", "run", "train.py")
+        output = machines.run("desktop", "run", "--resume").output
+        assert "train.py has finished" in output and "has trained" not in output
+
+        (project / "broken").touch()
+        machines.run("desktop", "run", "train.py", code=1)
+        assert "has trained" in machines.run("desktop", "run", "--resume", code=1).output

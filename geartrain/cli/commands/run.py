@@ -114,10 +114,13 @@ def run(
         request = RunRequest(**options)
     elif not resume:
         raise ConfigurationError("run needs a script, as in `geartrain run train.py`")
-    elif (last_run := RecordFile.of_working_folder().read().last_run) is None:
+    elif (record := RecordFile.of_working_folder().read()).last_run is None:
         raise ConfigurationError("nothing has run in this folder yet; use `geartrain run --resume SCRIPT`")
+    elif record.is_finished and not dry_run:  # it would train from the start, and overwrite its model
+        _say(f"nothing to resume, because {shlex.join(redact_arguments(record.last_run.command))} has finished")
+        return
     else:
-        request = last_run.model_copy(update=options)
+        request = record.last_run.model_copy(update=options)
         if not dry_run:
             _say(f"resuming {shlex.join(redact_arguments(request.command))}")
     if dry_run:
