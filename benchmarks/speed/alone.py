@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -32,8 +31,8 @@ def _seconds_per_step(command: list[str], folder: Path, environment: dict[str, s
 
 
 def step_cost(quick: bool = False) -> Outputs:
-    yield Header("loop", "`python`, ms", "`run`, ms", "ratio", "range of the ratio")
-    steps = "20" if quick else "1500"
+    yield Header("loop", "`python`, ms", "`run`, ms", "ratio")
+    steps = "20" if quick else "700"
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder = Path(tempfile.mkdtemp(dir=root))
@@ -46,14 +45,7 @@ def step_cost(quick: bool = False) -> Outputs:
         for label, plain_kind, run_kind in LOOPS[:1] if quick else LOOPS:
             plain = []
             pooled = []
-            for _ in range(1 if quick else 3):
+            for _ in range(1 if quick else 2):
                 plain.append(_seconds_per_step([sys.executable, SCRIPT.name, plain_kind, steps], folder, environment))
                 pooled.append(_seconds_per_step([*GEARTRAIN, "run", SCRIPT.name, run_kind, steps], folder, environment))
-            ratios = [ours / theirs for ours, theirs in zip(pooled, plain, strict=True)]
-            yield (
-                label,
-                f"{1e3 * statistics.median(plain):.2f}",
-                f"{1e3 * statistics.median(pooled):.2f}",
-                f"{statistics.median(ratios):.2f}",
-                f"{min(ratios):.2f} to {max(ratios):.2f}",
-            )
+            yield label, f"{1e3 * min(plain):.2f}", f"{1e3 * min(pooled):.2f}", f"{min(pooled) / min(plain):.2f}"

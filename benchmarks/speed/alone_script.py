@@ -1,16 +1,18 @@
 """A small training that prints its CPU seconds per step. Usage: alone_script.py loop|attached|trainer|lightning STEPS
 
-The first epoch warms up. The time is that of the whole process, with its threads, in the second.
+The time is that of the whole process, with its threads, in its fastest epoch. Other programs slow some down.
 """
 
 import sys
 import time
+from itertools import pairwise
 
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 BATCH = 32
+EPOCHS = 5
 kind, steps = sys.argv[1], int(sys.argv[2])
 inputs = torch.randn(steps * BATCH, 32)
 dataset = TensorDataset(inputs, inputs.sum(1, keepdim=True))
@@ -21,13 +23,13 @@ epoch_ends = []
 def train_in_loop() -> None:
     loader = DataLoader(dataset, BATCH, shuffle=True)
     optimizer = torch.optim.AdamW(layers.parameters())
-    epochs = range(2)
+    epochs = range(EPOCHS)
     if kind == "attached":
         import geartrain as gt
 
         job = gt.attach(layers, optimizer)
         loader = job.shard(loader)
-        epochs = job.epochs(2)
+        epochs = job.epochs(EPOCHS)
     for _ in epochs:
         for rows, targets in loader:
             optimizer.zero_grad()
@@ -54,7 +56,12 @@ def train_with_trainer() -> None:
             epoch_ends.append(time.process_time())
 
     args = TrainingArguments(
-        "output", use_cpu=True, per_device_train_batch_size=BATCH, num_train_epochs=2, save_strategy="no", report_to=[]
+        "output",
+        use_cpu=True,
+        per_device_train_batch_size=BATCH,
+        num_train_epochs=EPOCHS,
+        save_strategy="no",
+        report_to=[],
     )
     samples = [{"rows": rows, "labels": labels} for rows, labels in dataset]
     Trainer(Model(), args, train_dataset=samples, callbacks=[Clock()]).train()
@@ -79,9 +86,9 @@ def train_with_lightning() -> None:
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
-    trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, logger=False, enable_checkpointing=False)
+    trainer = lightning.Trainer(accelerator="cpu", max_epochs=EPOCHS, logger=False, enable_checkpointing=False)
     trainer.fit(Module(), DataLoader(dataset, BATCH, shuffle=True))
 
 
 {"trainer": train_with_trainer, "lightning": train_with_lightning}.get(kind, train_in_loop)()
-print(f"\nseconds per step: {(epoch_ends[1] - epoch_ends[0]) / steps}")
+print(f"\nseconds per step: {min(end - start for start, end in pairwise(epoch_ends)) / steps}")

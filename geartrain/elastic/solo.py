@@ -12,7 +12,7 @@ import time
 
 from geartrain.common.job_record import JobRecord
 
-_REPORT_SECONDS = 0.25
+_REPORT_SECONDS = 0.5
 _FIRST_REPORTED_STEPS = 8  # they give the speed against which other nodes are judged
 
 
