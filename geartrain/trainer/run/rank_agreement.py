@@ -44,8 +44,10 @@ def agree_on_runs(runs: Sequence[RunT], options: RunOptions) -> list[RunT]:
     """
     launch = current_launch(runs[0].engine)
     _check_overwrite(launch, options)
-    if not launch.is_on_pool:  # there, all save in the folder of rank 0
+    # On a pool, all save in the folder of rank 0, and a file that the task names may have another path on each machine.
+    if not launch.is_on_pool:
         check_same(launch, {"out": _text(options.out)}, _OUT_ADVICE)
+        check_same(launch, {"task": runs[0].subject})
     check_same(launch, _describe_options(runs, options))
     for run in runs:
         launch.check_size(run.workers, len(run.strategy.roles(run.workers).services))
@@ -96,7 +98,7 @@ def _check_overwrite(launch: LaunchedJob, options: RunOptions) -> None:
 
 
 def _describe_options(runs: Sequence[BaseRun], options: RunOptions) -> dict[str, str]:
-    values: dict[str, object] = {"task": runs[0].subject}
+    values: dict[str, object] = {}
     for name in ("strategy", "workers", "batch"):
         values[name] = ", ".join(str(getattr(run, name)) for run in runs)
     values["batch_split"] = "speed" if runs[0].splits_by_speed else "equal"

@@ -63,9 +63,10 @@ def test_job_resumes_after_a_kill_and_a_wiped_disk(tmp_path, returns):
         invite = machines.run("main", "invite", "a", "--address", "127.0.0.1:0").invite
         join = machines.start("a", "join", invite, PAUSE="1").wait_for("Connected")
         project = machines.folder("main")
-        (project / "job.py").write_text(TASK)
+        task = f"{tmp_path / 'job.py'}:task"  # outside the project, so the other machine has it under another path
+        (tmp_path / "job.py").write_text(TASK)
         # The strategy is not elastic, and by default takes all machines.
-        flags = ["--task=job.py:task", "--strategy=zero1", "--batch=8", "--steps=12", "--checkpoint-every=4"]
+        flags = [f"--task={task}", "--strategy=zero1", "--batch=8", "--steps=12", "--checkpoint-every=4"]
         run = machines.start("main", "train", "--pool", *flags, "--out=run", "--overwrite")
         run.wait_for("step 1/")
         wait_for_checkpoint(project / "run")
@@ -79,5 +80,5 @@ def test_job_resumes_after_a_kill_and_a_wiped_disk(tmp_path, returns):
     assert "resumed" in run.output.lower()
     assert "failed" not in run.output
 
-    expected = gt.train(f"{project / 'job.py'}:task", batch=8, steps=12, engine="simulated").model.state_dict()
+    expected = gt.train(task, batch=8, steps=12, engine="simulated").model.state_dict()
     torch.testing.assert_close(read_final_weights(project / "run" / "final-weights"), dict(expected))
