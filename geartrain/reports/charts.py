@@ -53,6 +53,8 @@ BEST_RUN_LABEL_PREFIX = "\u2605 "
 
 _MARKER_SHAPES = ("circle", "square", "triangle-up", "diamond", "cross", "triangle-down")
 _DASH_PATTERNS = ([1, 0], [6, 4], [2, 3], [9, 3, 2, 3])
+_THICK_LABEL = "mean until a seed stops"
+_THIN_LABEL = "a seed that ran longer"
 _TOP_LEGEND = {"orient": "top", "direction": "horizontal", "columns": 3}  # two legends do not fit below a chart
 _WRAP_LABEL_EXPRESSION = "length(datum.label) > 44 ? [slice(datum.label, 0, 44), slice(datum.label, 44)] : datum.label"
 _MAX_TOOLTIPS = 30  # per line; each adds an SVG element to the page
@@ -188,14 +190,12 @@ def line_chart(
     points = []
     markers = []
     bands = []
-    thin_lines = set()
     for index, line in enumerate(series):
         keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.dash_legend_label}
+        keys["seeds"] = _THIN_LABEL if line.thin else _THICK_LABEL
         rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
         curve = [{**keys, "x": px, "y": py} for px, py in line.curve if _is_drawable(x, px) and _is_drawable(y, py)]
         points += curve or rows
-        if line.thin:
-            thin_lines.add(index)
         label = f"{line.name}, {line.dash_legend_label}" if line.dash_legend_label else line.name
         for position, row in enumerate(rows[:: math.ceil(len(rows) / _MAX_TOOLTIPS) or 1]):
             # Staggered markers keep identical lines distinguishable.
@@ -242,8 +242,10 @@ def line_chart(
         "y": _axis_encoding("y", y, heights),
         "color": _categorical_encoding("name", styles, PALETTE) | {"legend": _series_legend(list(styles))},
     }
-    width = {"condition": {"test": {"field": "line", "oneOf": sorted(thin_lines)}, "value": 0.6}, "value": 2}
-    stroke = {"strokeDash": dash} | ({"strokeWidth": width} if thin_lines else {})
+    stroke = {"strokeDash": dash}
+    if any(line.thin for line in series):
+        width = _categorical_encoding("seeds", {_THICK_LABEL: 0, _THIN_LABEL: 1}, (2, 0.6))
+        stroke["strokeWidth"] = width | {"legend": _TOP_LEGEND | {"symbolType": "stroke", "symbolSize": 600}}
     clip = {} if y.maximum is None else {"clip": True}
     layers = []
     if winner_changes:

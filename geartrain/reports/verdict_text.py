@@ -74,8 +74,12 @@ def describe_tuning(verdicts: Sequence[Verdict]) -> str:
     counts = {summary.strategy: summary.num_settings for summary in summaries}
     if not counts:
         return ""
-    tuned = ", ".join(f"{strategy} ({count} settings)" for strategy, count in counts.items())
-    text = f"Batch size and learning rate were tuned for {tuned}."
+    unfinished = {summary.strategy for summary in summaries if not summary.is_complete}
+    names = {strategy: f"{strategy} ({count} settings)" for strategy, count in counts.items()}
+    fully = ", ".join(name for strategy, name in names.items() if strategy not in unfinished)
+    partly = ", ".join(name for strategy, name in names.items() if strategy in unfinished)
+    parts = [fully and f"for {fully}", partly and f"only in part for {partly}"]
+    text = f"Batch size and learning rate were tuned {', and '.join(filter(None, parts))}."
     entries = [entry for verdict in verdicts for entry in verdict.entries]
     others = dict.fromkeys(entry.strategy for entry in entries if entry.strategy not in counts)
     if others and not any(entry.runs[0].setup.batch_varies or entry.lr_scale for entry in entries):

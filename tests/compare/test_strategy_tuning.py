@@ -84,6 +84,7 @@ def test_workers_are_no_faster_only_after_their_tuning_has_ended(tmp_path):
     assert (verdict.scaling.kind, verdict.beats_one_worker) == (ScalingKind.UNTUNED_IS_NO_FASTER, None)
     assert render_verdict(verdict).headline.startswith("So far, one worker is")
     assert "not fully tuned; raise" in render_verdict(verdict).headline
+    assert f"{verdict.leader.strategy} (" in str(render_verdict(verdict)).partition("only in part for ")[2]
 
     resumed = race(8, out=tmp_path, resume=True)
     (verdict,) = resumed.verdicts

@@ -190,6 +190,27 @@ def test_sum_in_place_of_the_mean_is_found_without_claims(strategy, workers, pro
     assert not report and outcome.check == "averaging" and problem in outcome.message
 
 
+@dataclass(frozen=True, kw_only=True)
+class SumsGradients(Strategy):
+    name, paper = "sums_gradients", gt.DDP.paper
+
+    def attach(self, ctx, loop):
+        class Hooks(StepHooks):
+            def after_backward(self):
+                for parameter in loop.model.parameters():
+                    dist.all_reduce(parameter.grad, group=ctx.workers)
+
+        return Hooks()
+
+
+@pytest.mark.parametrize("optimizer", [torch.optim.SGD, torch.optim.AdamW])
+def test_sum_of_gradients_is_named_even_if_the_optimizer_hides_it(optimizer):
+    task = make_task(optimizer=lambda model: optimizer(model.parameters(), lr=0.05))
+    report = gt.check_strategies(task, strategies=SumsGradients(), workers=2, steps=2)
+    assert not report and any("sums its workers" in outcome.message for outcome in report.outcomes)
+    assert gt.check_strategies(task, strategies="ddp", workers=2, steps=2)
+
+
 def test_command_fails_for_what_it_has_not_verified(capsys):
     with pytest.raises(SystemExit, match="1"):
         main(["check", "--task", "digits", "--strategies", f"{__file__}:Combines", "--steps", "2"])

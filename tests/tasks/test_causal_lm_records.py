@@ -201,7 +201,7 @@ def test_few_malformed_rows_are_skipped_and_many_are_an_error(read):
     assert read(good + "\n{}\n" + bad + good) == [EXCHANGE] * 2
     assert "3 of 5 records" in read.notes and "line 4 is not JSON" in read.notes
     assert len(read(good * 114 + bad * 2)) == 114
-    with pytest.raises(TaskError, match="cannot read 6 of 119 records"):
+    with pytest.raises(TaskError, match="cannot read 6 of the first 119 records"):
         read(good * 113 + bad * 2)
 
 

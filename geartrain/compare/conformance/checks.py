@@ -140,6 +140,7 @@ class ConformanceSuite:
             checks.append(("equivalence", partial(self.check_declared_equivalence, claim)))
         if strategy.effect != "exact":  # otherwise single_process covers it
             checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
+        if strategy.effect != "exact" or self._hides_gradient_size:
             checks.append(("averaging", partial(self.check_workers_are_averaged, strategy)))
         for name, check in checks:
             outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
@@ -239,6 +240,19 @@ class ConformanceSuite:
         if self.task.kind or strategy.data_shard(0, self.workers)[1] < self.workers:
             return CheckOutcome("skipped", "the workers do not draw separate samples")
         task = self._deterministic_task.with_fixed_batch(math.ceil(self.batch / self.workers))
+        if self._hides_gradient_size:
+            outcome = self._check_averaging(task.with_plain_sgd(self.seed), strategy)
+            if outcome.status != "skipped":  # a strategy may need the task's optimizer
+                return outcome
+        return self._check_averaging(task, strategy)
+
+    @cached_property
+    def _hides_gradient_size(self) -> bool:
+        """Whether a sum of gradients may train the task like their mean, as it does with Adam or clipping."""
+        optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
+        return self.task.max_grad_norm is not None or type(optimizer) is not torch.optim.SGD
+
+    def _check_averaging(self, task: WeightCaptureTask, strategy: Strategy) -> CheckOutcome:
         suite = replace(self, batch=max(self.batch, 2 * self.workers))
         model = task.build_model(self.seed)
         warmup = strategy.profiling_steps
@@ -454,6 +468,9 @@ class ConformanceSuite:
             return f"The cause is in the task. {self.split_advice(strategy)}"
         if self._ddp_baseline_outcome.status != "passed":
             return "The cause may be in the task or in the strategy."
+        averaging = _run_check_catching_errors(partial(self.check_workers_are_averaged, strategy))
+        if averaging.status == "differs":
+            return f"The task passes with ddp, and {averaging.message}"
         return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'
 
     @cached_property

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -28,6 +29,7 @@ Weights = dict[str, Tensor]
 """A model's parameters and buffers by name."""
 
 _SEEDS_TO_DETECT_RANDOMNESS = 4
+_SMALL_UPDATE = 1e-4  # of the weights' norm: far above rounding, and far below divergence
 
 
 def copy_weights(model: nn.Module) -> Weights:
@@ -63,6 +65,7 @@ class WeightCaptureTask(Task):
         self._reshuffle_other_shards = False
         self._stream_shards: int | None = None
         self._fixed_batch: Batch | None = None
+        self._sgd_lr: float | None = None
         self.weights: Weights = {}
         self.changes: tuple[str, ...] = ()
 
@@ -97,6 +100,19 @@ class WeightCaptureTask(Task):
         probe._has_schedule = False
         with fork_rng(0):
             probe._fixed_batch = self.example_batch(num_samples)
+        return probe
+
+    def with_plain_sgd(self, seed: int) -> WeightCaptureTask:
+        """Return a copy of the task whose updates are small, and proportional to the gradient."""
+        model = self.build_model(seed)
+        with fork_rng(seed):
+            self.compute_loss(model, self._fixed_batch or self.example_batch(2)).mean.backward()
+        gradients = [weight.grad for weight in model.parameters() if weight.grad is not None]
+        weight_norm = float(get_total_norm(weight.detach() for weight in model.parameters() if weight.requires_grad))
+        gradient_norm = float(get_total_norm(gradient.to_dense() for gradient in gradients))
+        probe = copy.copy(self)
+        probe.max_grad_norm = None
+        probe._sgd_lr = _SMALL_UPDATE * (weight_norm or 1.0) / (gradient_norm or 1.0)
         return probe
 
     @property
@@ -190,6 +206,8 @@ class WeightCaptureTask(Task):
         return {}
 
     def build_optimizer(self, model: nn.Module) -> Optimizer:
+        if self._sgd_lr is not None:
+            return torch.optim.SGD([weight for weight in model.parameters() if weight.requires_grad], self._sgd_lr)
         return self._task.build_optimizer(model)
 
     def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:

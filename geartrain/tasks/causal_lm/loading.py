@@ -141,7 +141,8 @@ class _DocumentLoader:
     def _check_malformed(self) -> None:
         count = len(self._malformed)
         if count > max(_MAX_MALFORMED, _MAX_MALFORMED_FRACTION * self._num_records) or 0 < count == self._num_records:
-            raise TaskError(f"causal-lm cannot read {count} of {self._num_records} records: {self._malformed[0]}")
+            records = f"{count} of the first {self._num_records} records"  # it may end early
+            raise TaskError(f"causal-lm cannot read {records}: {self._malformed[0]}")
 
     def _notes(self) -> list[str]:
         records = f"of {self._num_records} records in {self._pattern!r}"
