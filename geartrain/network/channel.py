@@ -173,6 +173,7 @@ class Channel:
         self._num_sent = Counter[tuple[bytes, int]]()
         self._num_expected = Counter[tuple[bytes, int]]()
         self._incoming: dict[_MessageKey, _IncomingMessage] = {}
+        self._watched: dict[_MessageKey, Future[None]] = {}
         self._outgoing: dict[Future[None], bytes] = {}  # the receiver of each unacknowledged message
         self._close_time: float | None = None
 
@@ -208,9 +209,25 @@ class Channel:
             key = (sender, tag, self._num_expected[sender, tag])
             self._num_expected[sender, tag] += 1
             self._incoming[key] = message
+            self._watched.pop(key, None)
             for header, payload in self._transfers._take_early_chunks(self._wire_id, key):
                 self._add_chunk(header, payload)
         return message.future
+
+    def watch(self, peer: int, tag: int) -> Future[None]:
+        """Return a future for the first sign of the message that `receive` would return. That call abandons it."""
+        future = Future[None]()
+        sender = self._members[peer]
+        with self._transfers._lock:
+            key = (sender, tag, self._num_expected[sender, tag])
+            early = self._transfers._early.get(self._wire_id)
+            if self.error is not None:
+                future.set_exception(RuntimeError(self.error))
+            elif early is not None and key in early.by_message:
+                future.set_result(None)
+            else:
+                self._watched[key] = future
+        return future
 
     def wait_for_link(self, peer: int, seconds: float) -> None:
         """Wait up to `seconds` for a direct link to `peer`, if there can be one. The first message asks for it."""
@@ -392,7 +409,7 @@ class Transfers:
                 self._last_waiting_time = now
                 for channel in self._channels.values():
                     header = ChunkHeader(FrameKind.WAITING, CONTROL_LANE, self.id, channel._wire_id)
-                    for peer in {key[0] for key in channel._incoming}:
+                    for peer in {key[0] for key in (*channel._incoming, *channel._watched)}:
                         self._send(peer, CONTROL_LANE, header)
                 self._release_unused(now)
 
@@ -440,6 +457,9 @@ class Transfers:
                 self._last_work_time = self._clock()
                 note_progress()
             return FrameKind.ACCEPTED
+        key = (header.sender, header.tag, header.number)
+        if channel is not None and key in channel._watched:
+            channel._watched.pop(key).set_result(None)
         if header.kind == FrameKind.OFFER:
             has_room = self.early_bytes < MAX_EARLY_BYTES // 2
             return FrameKind.ACCEPTED if has_room else FrameKind.DEFERRED
@@ -448,7 +468,7 @@ class Transfers:
             return FrameKind.DEFERRED
         self.early_bytes += cost
         early = self._early.setdefault(header.channel, _EarlyChunks(self._clock(), self._channels_opened))
-        early.by_message.setdefault((header.sender, header.tag, header.number), []).append((header, payload))
+        early.by_message.setdefault(key, []).append((header, payload))
         return FrameKind.ACCEPTED
 
     def _take_early_chunks(self, channel_id: bytes, key: _MessageKey) -> list[tuple[ChunkHeader, memoryview]]:
@@ -471,6 +491,8 @@ class Transfers:
         while channel._incoming:
             _, message = channel._incoming.popitem()
             message.future.set_exception(RuntimeError(channel.error))
+        while channel._watched:
+            channel._watched.popitem()[1].set_exception(RuntimeError(channel.error))
         for future, peer in list(channel._outgoing.items()):
             if channel._close_time is not None:
                 last_progress = max(channel._close_time, self._senders[peer].last_progress)

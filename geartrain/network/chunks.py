@@ -180,7 +180,7 @@ class _SendLane:
 
 @dataclass
 class _RateMeter:
-    """The bytes per second at which long messages have recently arrived, while any were on their way."""
+    """The bytes per second at which chunks have recently arrived, while any were on their way."""
 
     num_bytes: float = 0.0
     seconds: float = 0.0
@@ -235,6 +235,7 @@ class ChunkSender:
         self._bytes_in_flight = 0
         self._min_round_trip = math.inf
         self._meter = _RateMeter()
+        self._bulk_meter = _RateMeter()  # also has shorter messages, so latency lowers its rate
 
     @property
     def rate(self) -> float | None:
@@ -259,6 +260,7 @@ class ChunkSender:
         self._window = _INITIAL_WINDOW_BYTES
         self._min_round_trip = math.inf
         self._meter = _RateMeter()
+        self._bulk_meter = _RateMeter()
         for lane in self._lanes:
             lane.is_stalled = False
             while lane.chunks:
@@ -337,6 +339,8 @@ class ChunkSender:
             return
         if len(message.data) >= _TIMED_BYTES:
             self._meter.add(chunk, now)
+        if len(message.data) > _SHORT_BYTES:
+            self._bulk_meter.add(chunk, now)
         round_trip = now - chunk.time
         self._min_round_trip = min(self._min_round_trip, round_trip)
         if round_trip > 2 * self._min_round_trip + _QUEUE_SECONDS:
@@ -383,7 +387,7 @@ class ChunkSender:
         # A message that fits in the window leaves at once, so a fast lane could not take over chunks from a slow one.
         if len(message.data) > self._window:
             size = min(size, self._window // _CHUNKS_PER_WINDOW)
-        size = min(max(size, int((self.rate or 0) * _CHUNK_SECONDS)), self._max_chunk_bytes)
+        size = min(max(size, int((self.rate or self._bulk_meter.rate or 0) * _CHUNK_SECONDS)), self._max_chunk_bytes)
         size = max(1, size // BLOCK_BYTES) * BLOCK_BYTES
         span = message.unsent.popleft()
         if len(span) > size:

@@ -104,7 +104,7 @@ class ChannelGroup(PythonProcessGroup):
         def send() -> Phases:
             data = to_message(tensor)
             work.on_send(len(data))
-            sent = self._mailbox.send(self._layout.positions[destination], self._message_tag(tag), data)
+            sent = self._mailbox.post(self._layout.positions[destination], self._message_tag(tag), data)
             if not self._mailbox.has_room_for(sent, len(data)):
                 yield [sent]
 

@@ -1,7 +1,7 @@
 """What the process groups on one channel share: threads, a limit on queued bytes, and receives from any rank.
 
-A channel delivers a message only to a receive that names its sender. So an empty notice precedes each message of
-`send`, and a receive from any rank waits for the first notice. A peer still cannot send more than was asked for.
+A channel delivers a message only to a receive that names its sender. So a receive from any rank watches all peers, and
+asks for the first message that shows up. A peer still cannot send more than was asked for.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class _Listener:
     """The receives from any rank with one tag.
 
     Attributes:
-        notices: For each peer, the notice of its next message, if that has been asked for.
+        notices: For each peer, the `Channel.watch` of its next message, if there is one.
         arrived: The peers whose notice is there, oldest first.
     """
 
     peers: Sequence[int]
     receives: deque[_OpenReceive] = field(default_factory=deque)
-    notices: dict[int, Future[memoryview]] = field(default_factory=dict)
+    notices: dict[int, Future[None]] = field(default_factory=dict)
     arrived: list[int] = field(default_factory=list)
 
 
@@ -108,7 +108,7 @@ class Mailbox:
         self._phases = _PhaseThread()
 
     def post(self, peer: int, tag: int, data: bytes | memoryview) -> Future[None]:
-        """Start sending a message for `expect`."""
+        """Start sending a message."""
         future = self.channel.send(peer, tag, data)
         self._sends[future] = peer
         future.add_done_callback(self._sends.pop)
@@ -122,11 +122,6 @@ class Mailbox:
         if peer in self._exited:
             self.note_exit(peer)
         return future
-
-    def send(self, peer: int, tag: int, data: memoryview) -> Future[None]:
-        """Start sending a message for `receive` or `receive_from_any`."""
-        self.post(peer, ~tag, b"")
-        return self.post(peer, tag, data)
 
     def receive(self, peer: int, tag: int, max_bytes: int) -> Future[memoryview]:
         """Return the next message from `peer` with `tag`."""
@@ -181,10 +176,10 @@ class Mailbox:
     def _claim(self, peer: int, tag: int, max_bytes: int) -> Future[memoryview]:
         """Ask for the next message of `peer`, and take its notice away from the receives from any rank."""
         listener = self._listeners.get(tag)
-        if listener is None or listener.notices.pop(peer, None) is None:
-            self.channel.receive(peer, ~tag, 0)
-        elif peer in listener.arrived:
-            listener.arrived.remove(peer)
+        if listener is not None:
+            listener.notices.pop(peer, None)
+            if peer in listener.arrived:
+                listener.arrived.remove(peer)
         return self.expect(peer, tag, max_bytes, exact=False)
 
     def _match(self, tag: int) -> None:
@@ -193,7 +188,7 @@ class Mailbox:
         while listener is not None and listener.receives:
             for peer in listener.peers:
                 if peer not in listener.notices:
-                    listener.notices[peer] = self.channel.receive(peer, ~tag, 0)
+                    listener.notices[peer] = self.channel.watch(peer, tag)
                     listener.notices[peer].add_done_callback(partial(self._on_notice, tag))
                 if listener.notices[peer].done() and peer not in listener.arrived:
                     listener.arrived.append(peer)
@@ -203,7 +198,7 @@ class Mailbox:
             peer = listener.arrived[0]
             receive.future.set_result((peer, self._claim(peer, tag, receive.max_bytes)))
 
-    def _on_notice(self, tag: int, _: Future[memoryview]) -> None:
+    def _on_notice(self, tag: int, _: Future[None]) -> None:
         def match() -> None:
             with self._lock:
                 self._match(tag)

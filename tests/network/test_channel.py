@@ -89,6 +89,39 @@ def test_a_message_that_fits_in_the_window_takes_one_chunk_on_each_lane():
     assert [len(queue) for queue in network.queues.values()] == [1] * (NUM_LANES - 1)
 
 
+@pytest.mark.parametrize(("round_trip", "num_chunks"), [(0.001, 1), (0.1, NUM_LANES - 1)])
+def test_a_message_that_takes_no_time_is_not_cut(round_trip, num_chunks):
+    network = Network()
+    a, _ = network.open()
+    for _ in range(4):
+        a.send(1, 0, bytes(2**17))
+        count = sum(map(len, network.queues.values()))
+        network.now += round_trip
+        while waiting := [(peer, queue) for (peer, _), queue in network.queues.items() if queue]:
+            peer, queue = waiting[0]
+            network.workers[peer].handle(queue.popleft())
+    assert count == num_chunks
+
+
+@pytest.mark.parametrize("max_early_bytes", [0, 100_000])
+@pytest.mark.parametrize("delay", [0, 1])
+def test_a_message_is_noticed_before_it_is_asked_for(max_early_bytes, delay, monkeypatch):
+    monkeypatch.setattr(channel_module, "MAX_EARLY_BYTES", max_early_bytes)
+    network = Network()
+    a, b = network.open()
+    a.send(1, 0, b"first")
+    network.run(delay)
+    first = b.watch(0, 0)
+    network.run(1)
+    assert first.result(0) is None
+    received = b.receive(0, 0, 5)
+    second = b.watch(0, 0)
+    network.run(1)
+    assert (bytes(received.result(0)), second.done()) == (b"first", False)
+    b.close()
+    assert isinstance(second.exception(0), RuntimeError)
+
+
 def test_a_snapshot_does_not_hold_up_a_round():
     network = Network(bytes_per_second=250_000)
     snapshot = network.open("snapshot")[0].send(1, 0, bytes(8_000_000))
