@@ -2,7 +2,7 @@
 
 The model function runs normally, so it draws the same random numbers and may inspect values. Each large tensor is freed
 soon after it is written; only the operators and generator states that produced it are kept. Tensors that no operator
-produced, such as memory-mapped safetensors, are referenced. Checksums confirm every recomputed value.
+produced, such as memory-mapped files, are referenced. Checksums confirm every recomputed value.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from geartrain.core.task.lazy_storage import (
     WeightLoader,
     is_plain_tensor,
 )
-from geartrain.core.task.resident_memory import may_be_mapped, release_mapped_pages
+from geartrain.core.task.resident_memory import may_be_mapped, read_only_safetensors, release_mapped_pages
 
 _OVERWRITING_OPS = {"uniform_", "normal_", "fill_", "zero_", "copy_"}
 _MAX_REPLAYED_OP_CHAIN_LENGTH = 48
@@ -56,7 +56,7 @@ class DeferredInitModel:
         self._build = build
         self._eager_weights: dict[str, nn.Parameter] | None = None
         recorder = _InitOpRecorder()
-        with _single_threaded_pretrained_loading(), recorder.active():
+        with _single_threaded_pretrained_loading(), read_only_safetensors(), recorder.active():
             self._replace_parameters_with_loaders(build(), recorder)
         if recorder.mismatches:  # some tensor was already recomputed wrongly during the build
             recorder = _InitOpRecorder()

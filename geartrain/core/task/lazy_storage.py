@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.tensor_trees import tensor_storages_in
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.common.torch_compat.modules import mutated_arguments
-from geartrain.core.task.resident_memory import FreedMemoryCounter
+from geartrain.core.task.resident_memory import FreedMemoryCounter, tensors_outside_heap
 
 WeightLoader = Callable[[], Tensor]
 """Returns the full value of a parameter on the CPU. The caller must not modify it."""
@@ -74,7 +74,7 @@ class EvictingStorageManager(DispatchMode):
     def active(self) -> Iterator[None]:
         """Enable tensor paging in this thread. Live storages are restored on exit, as using a freed one would crash."""
         try:
-            with _PageInOnRawMemoryAccess(self), self:
+            with tensors_outside_heap(), _PageInOnRawMemoryAccess(self), self:
                 yield
         finally:
             if not all(storage.nbytes() for storage in self.sources):
@@ -227,9 +227,10 @@ def lazily_loaded_parameters(
     dtypes = dtypes or {}
     parameters = ParameterReplacer(model)
     originals = dict(model.named_parameters())
-    for name, meta in originals.items():
-        dtype = dtypes.get(name, meta.dtype)
-        parameters[name] = _make_lazily_loaded_tensor(pager, loaders[name], meta.shape, dtype, device)
+    with tensors_outside_heap():
+        for name, meta in originals.items():
+            dtype = dtypes.get(name, meta.dtype)
+            parameters[name] = _make_lazily_loaded_tensor(pager, loaders[name], meta.shape, dtype, device)
 
     sources = {name: pager.paged_out_source(parameters[name]) for name in originals}
     names = {source: name for name, source in sources.items() if source is not None}

@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, UntypedStorage
 
 from geartrain.common.os_features import IS_LINUX
 
 _LIBC: Any = ctypes.CDLL(None) if IS_LINUX else None
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _RELEASE_EVERY_BYTES = 2**24  # a release takes milliseconds; chosen
 
 # The file has one 64-bit entry per page; see "Examining Process Page Tables" in the Linux kernel's documentation.
@@ -32,6 +39,20 @@ def release_freed_memory() -> None:
         _LIBC.malloc_trim(0)
 
 
+@contextmanager
+def tensors_outside_heap() -> Iterator[None]:
+    """Make glibc map each large block by itself. The holes of its heap would still count as allocated memory."""
+    if not (IS_LINUX and hasattr(_LIBC, "mallopt")):
+        yield
+        return
+    _LIBC.mallopt(_M_MMAP_THRESHOLD, 2**20)
+    try:
+        yield
+    finally:  # the thresholds no longer adapt, so they get the values at which that ends
+        _LIBC.mallopt(_M_MMAP_THRESHOLD, 32 * 2**20)
+        _LIBC.mallopt(_M_TRIM_THRESHOLD, 64 * 2**20)
+
+
 class FreedMemoryCounter:
     """Calls `release_freed_memory` whenever enough bytes have been freed."""
 
@@ -43,6 +64,40 @@ class FreedMemoryCounter:
         if self._num_bytes > _RELEASE_EVERY_BYTES:
             release_freed_memory()
             self._num_bytes = 0
+
+
+class _ReadOnlyFile:
+    """Stands in for the storage of a whole file, of which `safetensors` only takes slices."""
+
+    def __init__(self, path: str) -> None:
+        with warnings.catch_warnings(action="ignore"):  # about the read-only array, which nothing else sees
+            # After `from_numpy`, checkpoints would take the weights for unrepeatable, and save a frozen base.
+            self._bytes = torch.frombuffer(np.memmap(path, mode="r"), dtype=torch.uint8)
+
+    def untyped(self) -> Self:
+        return self
+
+    def __getitem__(self, span: slice) -> Tensor:
+        return self._bytes[span].clone()
+
+
+@contextmanager
+def read_only_safetensors() -> Iterator[None]:
+    """Make `safetensors` copy each tensor out of a read-only mapping.
+
+    Its own mapping is writable. Linux counts all of that as allocated, and refuses it if the file exceeds the memory.
+    """
+    map_file = UntypedStorage.from_file
+
+    def from_file(filename: str, *args: Any, **kwargs: Any) -> Any:
+        is_weights = os.fspath(filename).endswith(".safetensors")
+        return _ReadOnlyFile(filename) if is_weights else map_file(filename, *args, **kwargs)
+
+    UntypedStorage.from_file = staticmethod(from_file)  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        UntypedStorage.from_file = staticmethod(map_file)  # type: ignore[method-assign]
 
 
 def may_be_mapped(tensor: Tensor) -> bool:

@@ -1,15 +1,19 @@
 """Sharded models start from the weights of an ordinary build, without any rank holding all of them."""
 
 import copy
+import subprocess
+import sys
 from dataclasses import dataclass
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch import nn
 
 import geartrain as gt
 from geartrain.checkpoint.manager import CheckpointConfig
+from geartrain.common.os_features import IS_LINUX
 from geartrain.core.task.deferred_init import DeferredInitModel
 from geartrain.trainer.loop.trainer import Trainer
 from tests.architectures import ARCHITECTURES
@@ -74,9 +78,33 @@ def test_pretrained_weights_are_loaded_one_at_a_time(tmp_path, name, dtype):
         return type(saved).from_pretrained(tmp_path, dtype=dtype)
 
     peak = measure_peak_bytes(lambda: [load().sum() for load in DeferredInitModel(build).loaders.values()])
-    mapped = (tmp_path / "model.safetensors").stat().st_size  # the profiler counts the memory-mapped file
-    assert peak - mapped < 0.25 * dtype.itemsize * saved.num_parameters()
+    assert peak < 0.25 * dtype.itemsize * saved.num_parameters()
     assert_same_weights(build)
+
+
+UNDER_DATA_LIMIT = """
+import resource, sys, psutil, torch
+from safetensors.torch import load_file
+from geartrain.core.task.deferred_init import DeferredInitModel
+
+def build():
+    return torch.nn.ParameterDict({name: weight.float() for name, weight in load_file(sys.argv[1]).items()})
+
+torch.set_num_threads(1)
+DeferredInitModel(lambda: torch.nn.Linear(128, 128))  # imports what it needs
+limit = psutil.Process().memory_info().data + 2**26
+resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+print(sorted(int(load().mean()) for load in DeferredInitModel(build).loaders.values()))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not IS_LINUX, reason="only there does the limit cover mappings")
+def test_a_file_that_exceeds_the_memory_limit_is_loaded(tmp_path):
+    path = tmp_path / "model.safetensors"
+    save_file({f"weight{value}": torch.full((2**20,), value, dtype=torch.bfloat16) for value in range(64)}, path)
+    output = subprocess.check_output([sys.executable, "-c", UNDER_DATA_LIMIT, path], text=True)
+    assert output.strip() == str(list(range(64)))
 
 
 def test_fresh_shards_differ_and_have_the_right_distribution():

@@ -38,7 +38,7 @@ from geartrain.core.model.analysis.model_blocks import find_blocks_without_traci
 from geartrain.core.options.choices import FloatDtype
 from geartrain.core.task.lazy_storage import ParameterReplacer, WeightLoader
 from geartrain.core.task.parameter_watch import ParameterSlot, watch_gathered_parameters
-from geartrain.core.task.resident_memory import FreedMemoryCounter
+from geartrain.core.task.resident_memory import FreedMemoryCounter, tensors_outside_heap
 from geartrain.strategies.model_parallel.execution.bucketed_reducer import BucketedGradReducer
 from geartrain.strategies.model_parallel.execution.fsdp_collectives import (
     FSDPUnitAllGather,
@@ -258,9 +258,10 @@ class ShardedModel:
         # At this point, only tensor and expert parallelism have created DTensors.
         self.split_names = {name for name in loaders if isinstance(replacer[name], DTensor)}
 
-        for unit in sorted(units, key=self._loading_order):
-            held_names = [name for name in unit.parameter_names if name in loaders]
-            self._load_and_shard_unit(replace(unit, parameter_names=held_names), loaders)
+        with tensors_outside_heap():
+            for unit in sorted(units, key=self._loading_order):
+                held_names = [name for name in unit.parameter_names if name in loaders]
+                self._load_and_shard_unit(replace(unit, parameter_names=held_names), loaders)
         # The units need a common root, which coordinates their prefetching, even if it has no parameters of its own.
         if self._fsdp_modules and not isinstance(root, fsdp.FSDPModule):
             _, any_unit = self._fsdp_modules[0]
