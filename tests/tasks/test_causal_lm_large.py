@@ -127,8 +127,17 @@ def test_a_pipeline_equals_plain_training_and_never_loads_the_whole_model(family
     task = make_task(tmp_path, family, **options)
     tolerance = 1e-5 if task.frozen_dtype == "fp32" else 2e-3
     assert_equals_plain_training(task, "pipeline", tmp_path / "run", tolerance)
+    saved = read_final_weights(tmp_path / "run" / "final-weights")
+    assert not task.lora_rank or all("lora_" in name for name, value in saved.items() if torch.is_tensor(value))
     frozen = cached_task_workload(task).frozen_bytes
     assert frozen == (sum(weight.nbytes for weight in load_base(task).parameters()) if task.lora_rank else 0)
+
+
+@pytest.mark.extended
+def test_another_model_in_the_same_folder_is_traced_again(tmp_path):
+    for family in ("GPT2", "Llama"):
+        task = make_task(tmp_path, family, lora_rank=2)
+        assert cached_task_workload(task).frozen_bytes == sum(weight.nbytes for weight in load_base(task).parameters())
 
 
 @pytest.mark.parametrize(

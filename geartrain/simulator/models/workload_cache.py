@@ -20,9 +20,20 @@ class TracesItself(Protocol):
         """Return the costs of a training step. Raises `UntraceableTaskError` if they cannot be found."""
 
 
+@runtime_checkable
+class ReadsModelFiles(Protocol):
+    """A built-in `Task` whose options only name a model. That name may stand for another model later, or elsewhere."""
+
+    def model_config_text(self) -> str:
+        """Return what determines the model's layers."""
+
+
 def cached_if_registered(task: Task, part: str, trace: Callable[[], Workload]) -> Workload:
     """Return the result of `trace`. That of a built-in task is kept on disk, under the name `part`."""
-    return cached_workload(f"{part} of task {task!r}", trace, min_seconds=0.0) if is_registered(task) else trace()
+    if not is_registered(task):
+        return trace()
+    config = task.model_config_text() if isinstance(task, ReadsModelFiles) else ""
+    return cached_workload(f"{part} of task {task!r} {config}", trace, min_seconds=0.0)
 
 
 def cached_task_workload(task: Task, seed: int = 0) -> Workload:

@@ -170,6 +170,10 @@ class CausalLM(Task):
             raise TaskError(f"causal-lm: seq_len={self.seq_len} is too long for {self.model}; give at most {limit}")
         return self.seq_len or min(_DEFAULT_SEQ_LEN, limit)
 
+    def model_config_text(self) -> str:
+        """Return the model's configuration, under which its trace is cached."""
+        return str(self._load_config().to_json_string())
+
     def _load_config(self) -> Any:
         from transformers.utils import cached_file
 
