@@ -53,8 +53,8 @@ BEST_RUN_LABEL_PREFIX = "\u2605 "
 
 _MARKER_SHAPES = ("circle", "square", "triangle-up", "diamond", "cross", "triangle-down")
 _DASH_PATTERNS = ([1, 0], [6, 4], [2, 3], [9, 3, 2, 3])
-_THICK_LABEL = "mean until a seed stops"
-_THIN_LABEL = "a seed that ran longer"
+_THICK_LABEL = "mean"
+_THIN_LABEL = "a longer seed"
 _TOP_LEGEND = {"orient": "top", "direction": "horizontal", "columns": 3}  # two legends do not fit below a chart
 _WRAP_LABEL_EXPRESSION = "length(datum.label) > 44 ? [slice(datum.label, 0, 44), slice(datum.label, 44)] : datum.label"
 _MAX_TOOLTIPS = 30  # per line; each adds an SVG element to the page
