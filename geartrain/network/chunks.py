@@ -387,7 +387,9 @@ class ChunkSender:
         # A message that fits in the window leaves at once, so a fast lane could not take over chunks from a slow one.
         if len(message.data) > self._window:
             size = min(size, self._window // _CHUNKS_PER_WINDOW)
-        size = min(max(size, int((self.rate or self._bulk_meter.rate or 0) * _CHUNK_SECONDS)), self._max_chunk_bytes)
+        if len(message.data) <= (self._bulk_meter.rate or 0) * _CHUNK_SECONDS:
+            size = len(message.data) + BLOCK_BYTES
+        size = min(max(size, int((self.rate or 0) * _CHUNK_SECONDS)), self._max_chunk_bytes)
         size = max(1, size // BLOCK_BYTES) * BLOCK_BYTES
         span = message.unsent.popleft()
         if len(span) > size:
