@@ -246,8 +246,9 @@ def step_times(quick: bool) -> Outputs:
 
 def speedups(quick: bool) -> Outputs:
     """All methods take the same steps, since their samples differ in length. The link is no limit."""
-    work = {"all at once": replace(_SMALL_BATCH, batch=2, accumulate=4, sigma=0.8, slowdown=2)} if quick else WORK
-    steps = 24 if quick else STEPS
+    all_at_once = replace(_SMALL_BATCH, seconds=0.2, batch=2, accumulate=4, sigma=0.8, slowdown=2)
+    work = {"all at once": all_at_once} if quick else WORK
+    steps = 100 if quick else STEPS  # a node's first tests take about 20 of its steps
     runs = _Runs(is_check=quick)
     yield Header("work", "DDP's steps", "geartrain's steps", "its whole command", "its last line")
     for name, setting in work.items():
