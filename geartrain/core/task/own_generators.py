@@ -129,7 +129,8 @@ def script_generators(*roots: Any) -> list[OwnGenerator]:
 
 def find_generators(roots: Iterable[Any], *, without: Iterable[Any] = ()) -> list[OwnGenerator]:
     """Return those that `roots` lead to, the nearest first, and not by way of `without`. Global ones are left out."""
-    global_generators = [torch.default_generator, *(draw.__self__ for draw in (np.random.random, random.random))]  # type: ignore[union-attr]
+    global_draws: list[Any] = [np.random.random, random.random]
+    global_generators = [torch.default_generator, *(draw.__self__ for draw in global_draws)]
     seen = {id(each): each for each in (*without, *global_generators)}  # it keeps them alive, and so their ids unique
     queue = deque(roots)
     found: list[OwnGenerator] = []

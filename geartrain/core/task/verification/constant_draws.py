@@ -82,7 +82,7 @@ class _StandIn(np.random.MT19937):
     def capsule(self) -> Any:
         return _constant_bits().capsule
 
-    @property  # type: ignore[explicit-override]
+    @property
     def state(self) -> Any:
         return self._original.state
 
@@ -109,7 +109,8 @@ def constant_draws(own: Sequence[OwnGenerator], constant: float = USUAL_CONSTANT
             if isinstance(generator, random.Random):
                 generator.setstate(python_state)
             elif isinstance(generator, np.random.Generator | np.random.RandomState):
-                base = np.random.Generator if isinstance(generator, np.random.Generator) else np.random.RandomState
+                is_legacy = isinstance(generator, np.random.RandomState)
+                base: Any = np.random.RandomState if is_legacy else np.random.Generator
                 original = bit_generator_of(generator)
                 stack.callback(base.__init__, generator, original)
                 base.__init__(generator, _StandIn(original))
