@@ -224,6 +224,8 @@ class ElasticSteps:
 
     def _share(self, record: JobRecord, positions: range, *, is_whole: bool) -> BatchShare:
         whole = self._progress.whole_batch(self.total_local_samples)
+        if record.sharing.writes_in_each_pass and len(record.main.shards) == 1:  # a library's workers divide the passes
+            whole = replace(whole, has_all_passes=True)
         # Without a share, the loop still needs a batch, and a whole one may hold up the job on a slow node.
         if is_whole and (positions or not may_divide_microbatches(record)):
             return replace(whole, start=positions.start, stop=positions.stop, is_whole=True)

@@ -45,6 +45,7 @@ class Sharing:
         reason: What limits the sharing, and on a second line the remedy.
         summed_values: The names of those that the loop tracks and whose parts add up, unlike those of a mean.
         sets_options_late: Whether nodes have set other learning rates between backward and the update.
+        writes_in_each_pass: Whether each micro-batch moves the model's state, so that all nodes must run all of them.
     """
 
     division: Division = Division.PARTS
@@ -54,6 +55,7 @@ class Sharing:
     reason: str = ""
     summed_values: tuple[str, ...] = ()
     sets_options_late: bool = False
+    writes_in_each_pass: bool = False
 
     @property
     def weighting(self) -> Weighting:
@@ -73,6 +75,7 @@ class Sharing:
             allows_odd_parts=self.allows_odd_parts or other.allows_odd_parts,
             summed_values=tuple(sorted({*self.summed_values, *other.summed_values})),
             sets_options_late=self.sets_options_late or other.sets_options_late,
+            writes_in_each_pass=self.writes_in_each_pass or other.writes_in_each_pass,
         )
 
 

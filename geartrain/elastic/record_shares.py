@@ -110,7 +110,7 @@ def _best_plan(record: JobRecord) -> SharePlan:
         return _whole_plan(record)
     parts = _divided_plan(record)
     is_single = _microbatch_size(record) >= _batch(record)
-    if is_single or record.spec.counts_microbatches or record.main.local_samples is not None:
+    if is_single or _needs_all_passes(record) or record.main.local_samples is not None:
         return parts
     whole = _whole_plan(record)
     fits = _holds_microbatch(record, record.main) and _num_samples(whole) >= _num_samples(parts)
@@ -200,12 +200,16 @@ def _may_train(record: JobRecord, member: Member, *, are_whole: bool) -> bool:
         return False
     if member.local_samples is not None:  # nobody else has its data
         return True
-    is_only_main = record.sharing.division is Division.NOTHING or (are_whole and record.spec.counts_microbatches)
+    is_only_main = record.sharing.division is Division.NOTHING or (are_whole and _needs_all_passes(record))
     if is_only_main:
         return member.id == record.main_id
     if member.is_muted and (record.spec.repeats_steps or record.is_repeated):  # the others compute its samples
         return False
     return member.id == record.main_id or not are_whole or _holds_microbatch(record, member)
+
+
+def _needs_all_passes(record: JobRecord) -> bool:
+    return record.spec.counts_microbatches or record.sharing.writes_in_each_pass
 
 
 def _holds_microbatch(record: JobRecord, member: Member) -> bool:

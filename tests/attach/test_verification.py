@@ -428,6 +428,32 @@ def test_a_sharded_node_is_audited(has_fault, tmp_path):
     torch.testing.assert_close(nodes[0].result, flat_weights(model))
 
 
+@pytest.mark.parametrize("loss_of", [cross_entropy, dice])
+def test_a_teacher_that_moves_in_each_pass_moves_as_often_as_alone(loss_of, tmp_path):
+    def train_with_teacher(attach, on_batch=ignore_batch):
+        model = nn.ModuleList([make_model(), make_model().requires_grad_(False)])
+        student, teacher = model
+        optimizer = torch.optim.SGD(student.parameters(), 0.1)
+        job = attach(model, optimizer, num_microbatches=2)
+        loader = job.shard(DataLoader(DATASET, 10))
+        with job if attach is not Unattached else nullcontext():
+            for epoch in job.epochs(4):
+                for index, (rows, targets) in enumerate(loader):
+                    on_batch(job, rows)
+                    for old, new in zip(teacher.parameters(), student.parameters(), strict=True):
+                        old.data = old.data.lerp(new.data, 0.1)
+                    loss_of(lambda x: student(x) - teacher(x), INPUTS[rows], targets, epoch).backward()
+                    if getattr(job, "ends_step", index % 2):
+                        optimizer.step()
+                        optimizer.zero_grad()
+        return flat_weights(model)
+
+    main, other, log = run(lambda attach, node: train_with_teacher(attach, node.on_batch), tmp_path)
+    torch.testing.assert_close(main.result, train_with_teacher(Unattached))
+    assert bool(other.rows) == (loss_of is cross_entropy)
+    assert ("each micro-batch writes" in log) == (loss_of is dice)
+
+
 @pytest.mark.parametrize("changes_loss", [True, False], ids=["a running center", "a meter"])
 def test_attached_state_keeps_the_main_node_alone_only_if_the_loss_depends_on_it(changes_loss, tmp_path):
     def train_with_state(attach, on_batch=ignore_batch):

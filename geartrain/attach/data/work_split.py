@@ -89,7 +89,7 @@ class BatchShare:
             so that no part is a single sample.
         is_whole: Whether workers take whole micro-batches.
         min_divided_step: They also do in a step with fewer samples than this, whose parts would be too small.
-        has_all_passes: Whether the loop counts its passes, so that it needs one for each of a step's batches.
+        has_all_passes: Whether the loop needs a pass for each of a step's batches, as when it counts them.
         total_local_samples: The sum of the sizes of the nodes' own datasets.
         division: That of the whole step, if its samples may be arranged by their lengths.
     """

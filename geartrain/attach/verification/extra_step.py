@@ -41,6 +41,7 @@ class ExtraStep(VoidIteration):
     def on_loss(self, loss: Tensor) -> None:
         self._loss_scale = self._dispatcher.scaling.loop_scale()
         self._watch.recorder.observe(loss)
+        self._watch.note_pass()
 
     def on_items(self, count: float) -> None:
         self._num_items = count

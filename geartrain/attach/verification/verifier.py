@@ -255,7 +255,7 @@ class Verifier(LoopObserver):
             return found
         if plan.coupled_loss is False:
             weightings = found.weightings if found.division is Division.PARTS else (Weighting.SAMPLES,)
-            return Sharing(weightings=weightings, summed_values=found.summed_values)
+            return replace(found, division=Division.PARTS, weightings=weightings, min_part=1, reason="")
         if not found.reason and found.division is Division.PARTS:
             return found
         reason = found.reason or FAILS_ON_PARTS.reason

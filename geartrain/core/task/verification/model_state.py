@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import torch
 from torch import Tensor, nn
@@ -17,12 +17,18 @@ class WrittenState:
     """Remembers the parameters and the persistent buffers of `model`, at the cost of only those that change.
 
     Let a `NoiseMode` call `before_write`. Unlike a version counter, it also sees writes through `.data`.
+
+    Attributes:
+        written_between_passes: The name of a tensor that was written between two calls of `note_pass`, if any.
     """
 
     def __init__(self, model: nn.Module, *, has_parameters: bool = True) -> None:
         self._slots: dict[str, tuple[nn.Module, str, Tensor, Tensor]] = {}  # with the tensor, and an alias of its data
         self._names_by_storage = defaultdict[int, list[str]](list)
         self._copies: dict[str, Tensor] = {}
+        self._num_writes = Counter[str]()
+        self._marks: dict[str, tuple[int, int | None]] = {}
+        self.written_between_passes: str | None = None
         for prefix, module in model.named_modules():
             buffers = [each for each in module.named_buffers(recurse=False) if is_persistent_buffer(module, each[0])]
             parameters = module.named_parameters(recurse=False) if has_parameters else ()
@@ -44,8 +50,17 @@ class WrittenState:
     def before_write(self, tensor: Tensor) -> None:
         """Copy the state that shares its memory with `tensor`."""
         for name in self._names_by_storage.get(_storage(tensor) or 0, ()):
+            self._num_writes[name] += 1
             if name not in self._copies:
                 self._copies[name] = self._slots[name][3].to("cpu", copy=True)
+
+    def note_pass(self) -> None:
+        """Call before each backward pass. Values would show nothing while a moving average still equals its model."""
+        for name, (module, attribute, _, _) in self._slots.items():
+            if attribute not in _NORM_STATISTICS and (current := getattr(module, attribute)) is not None:
+                mark = (self._num_writes[name], _storage(current))
+                if self._marks.setdefault(name, mark) != mark:
+                    self.written_between_passes = self.written_between_passes or name
 
     @torch.no_grad()
     def restore(self) -> dict[str, tuple[float, ...]]:

@@ -55,6 +55,7 @@ class StepOutcome:
         summary: None if it had no gradient.
         denominator: What its loss divides by, if it had only one, and that shows it.
         written: See `WrittenState.restore`.
+        written_between_passes: See `WrittenState`.
         has_noise: See `NoiseMode`.
         has_batch_norm: Whether any such layer was called in training mode.
         seconds: See `StepRecorder`. Only under plain conditions is it close to the time of a real step.
@@ -65,6 +66,7 @@ class StepOutcome:
     summary: StepSummary | None
     denominator: float | None = None
     written: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    written_between_passes: str | None = None
     has_noise: bool = False
     has_batch_norm: bool = False
     seconds: float = 0.0
@@ -145,6 +147,11 @@ class WatchedStep:
             if isinstance(module, _BATCH_NORMS):
                 stack.enter_context(module.register_forward_pre_hook(freeze))
 
+    def note_pass(self) -> None:
+        """Call before each backward pass of a step that may have several."""
+        if self._state is not None:
+            self._state.note_pass()
+
     @property
     def can_end(self) -> bool:
         """False while a mode is active that the loop has entered since, or in another thread."""
@@ -158,6 +165,7 @@ class WatchedStep:
             summary=self.recorder.summary(loss_scale=loss_scale, has_16_bits=self._noise.has_16_bits),
             denominator=denominators[0] if len(denominators) == 1 else None,
             written={} if self._state is None else self._state.restore(),
+            written_between_passes=None if self._state is None else self._state.written_between_passes,
             has_noise=self._noise.has_noise,
             has_batch_norm=self._has_batch_norm,
             seconds=self.recorder.seconds,

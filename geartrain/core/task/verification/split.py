@@ -103,6 +103,8 @@ class SplitTest:
         trial, first = tested[0]
         if sharing.division is not Division.NOTHING:
             sharing = sharing.narrow(self._compare_repetition(first, (yield trial)))
+        if first.written_between_passes and len(trial.batches) > 1:
+            sharing = _with_all_passes(sharing, first.written_between_passes)
         is_small = all(len(batch) in _ODD_TEST_SIZES for batch in trial.batches)
         if self._tries_odd_parts and is_small and sharing.division is Division.PARTS and sharing.min_part == 1:
             odd = yield from self.divide(trial, first, is_odd=True)
@@ -210,6 +212,14 @@ def combine_parts(
         loss=sum(losses) if has_summed_loss else float(np.average(losses, weights=weights)),
         has_16_bits=any(summary.has_16_bits for summary in summaries),
     )
+
+
+def _with_all_passes(sharing: Sharing, name: str) -> Sharing:
+    """A moving average in the forward pass would move less often on a node that has only some micro-batches."""
+    if sharing.division is not Division.WHOLE:
+        return replace(sharing, writes_in_each_pass=True)
+    reason = f"each micro-batch writes into {name}, and none can be divided.\n  update it once per step instead"
+    return Sharing(division=Division.NOTHING, reason=reason)
 
 
 def _summed_values(whole: StepOutcome, parts: Sequence[StepOutcome]) -> tuple[str, ...]:
