@@ -243,5 +243,12 @@ BENCHMARKS = (
     Benchmark("long-job", "faults.long_job:resources", 17, "what grows in 10,000 rounds", needs="nats-server"),
     Benchmark("replica-drift", "faults.replica_drift:distances", 0.2, "how far healthy replicas drift apart"),
     Benchmark("audit-limits", "faults.audit_limits:limits", 2, "how far honest and faulty nodes differ in an audit"),
+    Benchmark(
+        "verification-cost",
+        "faults.verification_cost:added_time",
+        0.5,
+        "what the tests add to a job",
+        needs="nats-server",
+    ),
     Benchmark("bandwidth-figure", "figures.bandwidth:picture", 1, "the time to a target against bandwidth"),
 )
