@@ -75,6 +75,7 @@ class DummyTask(Task):
 
     name = "nothing"
     source = "made up"
+    coupled_loss = False
 
     def build_model(self, seed):
         return nn.Linear(1, 1)

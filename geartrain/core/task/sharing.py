@@ -28,6 +28,8 @@ BY_SAMPLES = Sharing(weightings=(Weighting.SAMPLES,))
 
 MIN_TESTED_SAMPLES = 8
 
+_UNTESTED = "the loss could not be tested on parts of a batch"
+
 # A larger batch is more likely to hold a rare class, but the test should cost about as much for any model.
 _MAX_TESTED_SAMPLES = 64
 _TESTED_PARAMETERS_TIMES_SAMPLES = 2e8
@@ -62,7 +64,7 @@ def fixed_sharing(task: Task, limit: int, device: str | None = None) -> Sharing:
     """Return how a fixed set of workers may divide the batches of `task`. The test runs once for each run.
 
     The user has chosen the workers, so each keeps its own batch statistics and other state, as under DDP. If the test
-    cannot tell, this warns and allows any division.
+    cannot tell, batches stay whole. Only for a model that is too large to test, this warns and allows any division.
 
     Args:
         limit: The most samples to compute at once.
@@ -80,9 +82,9 @@ def fixed_sharing_of_model(task: Task, limit: int, model: nn.Module) -> Sharing:
     try:
         sharing = _first_test(task, model, limit, watches_state=False)
     except Exception as error:  # it may need other batch sizes, and training reports any other error
-        return _untested(describe_error(error))
+        sharing = failed_test(error)
     if sharing.division is Division.NOTHING:
-        return _untested(sharing.reason.partition(".\n")[0])
+        sharing = _untested(sharing.reason.partition(".\n")[0])
     if Weighting.SAMPLES not in sharing.weightings and _is_written_for_workers(task, model, limit):
         return BY_SAMPLES
     return sharing
@@ -111,20 +113,26 @@ def node_sharing(task: Task, limit: int, device: str | None, *, watches_state: b
 
 
 def failed_test(error: Exception) -> Sharing:
-    """Return what an elastic job may share after a test has raised `error`, such as on a batch of another size."""
-    reason = f"the loss could not be tested on parts of a batch ({describe_error(error)})"
-    return Sharing(division=Division.WHOLE, weightings=(), reason=reason)
+    """Return what may be shared after a test has raised `error`, such as on a batch of another size."""
+    return _untested(describe_error(error))
+
+
+def _untested(reason: str) -> Sharing:
+    return Sharing(division=Division.WHOLE, weightings=(), reason=f"{_UNTESTED} ({reason})")
 
 
 def _on_new_model(task: Task, device: str | None, test: Callable[[nn.Module], Sharing]) -> Sharing:
     with untimed(), fork_rng(0):
         model = build_meta_model(task)
         if device is None and is_too_large_for_dry_run(model):
-            return declared_sharing(task) or _untested("the model is too large")
+            return declared_sharing(task) or _assume_mean()
         if any(parameter.is_meta for parameter in model.parameters()):
             model = task.build_model(0)
         if device in (None, "cpu") or _num_parameters(model) <= _MAX_PARAMETERS_ON_CPU:
-            return test(model)
+            sharing = test(model)
+            device = device or ("cuda" if torch.cuda.is_available() else "cpu")
+            if device == "cpu" or not sharing.reason.startswith(_UNTESTED):  # the loss may need its device
+                return sharing
         sharing = test(model.to(device))
         del model
         torch.get_device_module(device).empty_cache()
@@ -173,10 +181,9 @@ def _num_parameters(model: nn.Module) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def _untested(reason: str) -> Sharing:
+def _assume_mean() -> Sharing:
     logger.warning(
-        "Could not test whether dividing a batch changes its gradient (%s). If the loss is a mean over independent "
-        "samples, or returns its item count, declare that with Task(coupled_loss=False)",
-        reason,
+        "The model is too large to test whether dividing a batch changes its gradient. If the loss is a mean over "
+        "independent samples, or returns its item count, declare that with Task(coupled_loss=False)"
     )
     return BY_SAMPLES

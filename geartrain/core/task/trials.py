@@ -79,8 +79,9 @@ class TaskTrials:
             yield samples if is_list and source.split_batch is None else collated(source.collate(samples))
 
     def run(self, test: Generator[Trial, StepOutcome, _T], *, watches_state: bool = True) -> _T:
-        """Return the result of `test`. Without `watches_state`, it does not learn what a pass has written."""
+        """Return the result of `test`. Without `watches_state`, it learns nothing that a pass writes or counts."""
         outcome: Any = None
+        counters = [(vars(module), _numbers_of(module)) for module in self._model.modules()]
         with untimed(), fork_rng(0):
             while True:
                 try:
@@ -92,6 +93,8 @@ class TaskTrials:
                 outcome = self.compute(partial(self.collate, samples), trial.conditions)
                 if not watches_state:
                     outcome = replace(outcome, written={})
+                    for attributes, numbers in counters:
+                        attributes.update(numbers)
 
     def compute(self, load: Callable[[], Batch], conditions: Conditions, seed: int = 0) -> StepOutcome:
         """Run the batch of `load` forward and backward. That call is under the `conditions` too."""
@@ -121,6 +124,10 @@ class TaskTrials:
         assert self._source is not None, "only its samples are not collated"
         copies = Batch(list(samples), len(samples)).map(_copy).data
         return Batch(self._source.collate(copies), len(samples))
+
+
+def _numbers_of(module: nn.Module) -> dict[str, int | float]:
+    return {name: value for name, value in vars(module).items() if type(value) in (int, float)}
 
 
 def _rows(batch: Batch) -> list[_CollatedRow]:

@@ -77,7 +77,7 @@ def _num_shards_of_whole_microbatches(training: TrainingSettings, num_workers: i
 
 def _coupled_loss_error(training: TrainingSettings, num_shards: int) -> ConfigurationError:
     return ConfigurationError(
-        f"{training.sharing.reason}, so {num_shards} workers would train another model than one.\n"
+        f"{training.sharing.reason}, so {num_shards} workers could train another model than one.\n"
         "  give Task(coupled_loss=False) to let each compute the loss of its own samples; or share whole micro-batches "
         f"equally, as with ddp:num_microbatches={num_shards} and a batch that is a multiple of {num_shards}"
     )

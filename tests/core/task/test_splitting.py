@@ -152,6 +152,20 @@ def test_batch_norm_stays_per_worker():
     assert fixed_sharing(task, 8).division is Division.PARTS
 
 
+class WarmingUp(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 3)
+        self.calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return super().forward(inputs) * self.calls
+
+
+def test_a_model_that_counts_its_calls_is_tested():
+    assert fixed_sharing(make_task(summed, model=WarmingUp), 8).weightings == ("sum",)
+
+
 def test_a_head_that_starts_at_zero_hides_nothing():
     def build():
         model = nn.Linear(4, 3, bias=False)
@@ -209,13 +223,18 @@ def test_each_run_tests_once(monkeypatch):
     assert len(runs) == 2
 
 
-def test_a_loss_that_cannot_be_tested_is_reported(caplog):
+def test_a_loss_that_cannot_be_tested_is_not_divided():
     def picky(model, batch):
         assert len(batch[0]) != 6  # a part in the test
-        return mean(model, batch)
+        return dice(model, batch)
 
-    assert_equals_plain_loop(train(make_task(picky), workers=2), picky)
-    assert "coupled_loss=False" in caplog.text
+    def unrepeatable(model, batch):
+        return mean(model, batch) * np.random.default_rng().uniform(1, 2)
+
+    for loss in (picky, unrepeatable):
+        with pytest.raises(ConfigurationError, match=r"(?s)could not be tested.*coupled_loss=False"):
+            train(make_task(loss), workers=2)
+    assert_equals_plain_loop(train(make_task(picky), strategy="ddp:num_microbatches=2", workers=2), picky, 2)
 
 
 @pytest.mark.parametrize("loss", [mean, summed, noisy, contrastive, logging_loss])

@@ -209,7 +209,9 @@ def test_compare_keeps_the_model_that_met_the_target(tmp_path):
 
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_nan_gradient_in_the_last_step_raises(strategy):
-    task = make_task(loss=lambda model, batch: model(batch[0]).mean() + (model[0].bias * 0).sqrt().sum())
+    task = make_task(
+        loss=lambda model, batch: model(batch[0]).mean() + (model[0].bias * 0).sqrt().sum(), coupled_loss=False
+    )
     with pytest.raises(RunError, match="NaN"):
         train(task, strategy=strategy, steps=1)
 
