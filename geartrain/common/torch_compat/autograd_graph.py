@@ -142,27 +142,6 @@ def divisor_of_sum(node: Any) -> float | None:
     return constant_operand(node)
 
 
-def constant_factor(node: Any) -> Tensor | None:
-    """Return the operand that needs no gradient, if an autograd node is that of `mm` or `bmm` and has one."""
-    if not node.name().startswith(("MmBackward", "BmmBackward")):
-        return None
-    [(left, _), (right, _)] = node.next_functions
-    if left is not None and right is not None:
-        return None
-    factor: Tensor = node._saved_self if left is None else node._saved_mat2
-    return factor if factor.layout == torch.strided else None
-
-
-def viewed_tensor(tensor: Tensor) -> Tensor:
-    """Return the tensor of which `tensor` is a view, or else itself."""
-    return tensor if tensor._base is None else tensor._base
-
-
-def is_python_function(node: Any) -> bool:
-    """Return whether an autograd node is that of a `torch.autograd.Function`, which includes compiled code."""
-    return isinstance(node, BackwardCFunction)
-
-
 def gradient_hooks(leaf: Any) -> list[Callable[..., Any]]:
     """Return the hooks that run before and after the gradient of a leaf tensor is accumulated."""
     hooks: list[Callable[..., Any]] = []
