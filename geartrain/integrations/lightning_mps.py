@@ -27,7 +27,7 @@ class MpsCapableStrategy(DDPStrategy):
 
     @property
     def _is_on_mps(self) -> bool:
-        return self.root_device.type == "mps"
+        return bool(self.root_device.type == "mps")
 
     def setup_distributed(self) -> None:
         """Leave the process group to geartrain. Lightning would bind it to the device."""

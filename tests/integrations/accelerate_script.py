@@ -87,6 +87,8 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
     first_epoch, skipped = divmod(global_step, steps_per_epoch)
     accelerator.log({"error": evaluate(accelerator, model, tests, inputs).mean()}, step=global_step)
     next(iter(loader))
+    printed = []
+    running_loss = 0.0
 
     for epoch in range(first_epoch, math.ceil(steps / steps_per_epoch)):
         train_loss = train_penalty = 0.0
@@ -106,6 +108,7 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
                 accelerator.backward(loss / accumulation if is_manual else loss)
                 train_penalty += penalty.item()
                 epoch_loss += loss.detach()
+                running_loss += loss.item()
                 if is_manual and (index + 1) % accumulation:
                     continue
                 if accelerator.sync_gradients:
@@ -128,6 +131,7 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
                     signal.raise_signal(signal.SIGTERM)
             if global_step >= steps or (style == "capped" and index == 39):
                 break
+        printed.append([epoch_loss.item() / len(loader), epoch_loss.item() / (index + 1), running_loss])
         if decay is not None:
             decay.step()
         evaluated = [tests] if workers else [tests, loader]  # new workers would draw a seed, and change the next order
@@ -137,7 +141,7 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
     accelerator.wait_for_everyone()
     if accelerator.is_main_process:
         weights = [parameter.detach() for parameter in model.parameters()]
-        torch.save({"weights": weights, "average": average, "logs": notes.entries}, "result.pt")
+        torch.save({"weights": weights, "average": average, "logs": notes.entries, "printed": printed}, "result.pt")
     if style:
         accelerator.end_training()
 

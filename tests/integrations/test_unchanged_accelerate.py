@@ -23,6 +23,7 @@ SHARED = {
     "parts": {"arguments": ["batch=4", "accumulation=1"]},
     "own accumulation": {"arguments": ["style=manual", "batch=4", "accumulation=2", "rows=48"]},
     "weight and rate by epoch": {"arguments": ["style=epochs", "steps=28"]},
+    "epochs that end early": {"arguments": ["style=capped", "batch=2", "accumulation=1", "rows=90", "steps=135"]},
     "lost node": {"arguments": [], "helper_variables": {"LAST_STEP": "12"}},
 }
 ALONE = {
@@ -41,7 +42,10 @@ def run_cases(folder, cases):
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    return run_cases(tmp_path_factory.mktemp("shared"), SHARED | ALONE)
+    return run_cases(
+        tmp_path_factory.mktemp("shared"),
+        SHARED | ALONE | {"no other node": {"arguments": [], "has_helper": False, "strategy": "auto"}},
+    )
 
 
 def load_result(folder):
@@ -73,3 +77,9 @@ def test_a_loop_that_cannot_be_shared_trains_alone_and_says_why(reason, shared):
     torch.testing.assert_close(load_result(main), load_result(plain), rtol=0, atol=0)
     (line,) = main.with_suffix(".log").read_text().splitlines()
     assert "Training alone" in line and reason in line
+
+
+def test_without_another_node_it_gives_what_python_gives(shared):
+    plain, main = (shared / "no other node" / node for node in ("plain", "main"))
+    torch.testing.assert_close(load_result(main), load_result(plain))
+    assert rows_in(main) == rows_in(plain)

@@ -22,6 +22,7 @@ from geartrain.integrations.accelerate.loop_frame import (
     ReadVariables,
     current_stack,
     find_frame,
+    first_target,
     is_in_for_statement,
     read_numbers,
 )
@@ -63,6 +64,8 @@ class ObservedLoop:
     Attributes:
         code: That of the function with the loop.
         counts_batches: Whether the loop depends on its number of iterations, so that it must get all of each step.
+        batch_counters: The variables that grow with each batch, also if only the code after the loop reads them.
+        index: The variable to which `enumerate` assigns and its first value, if the loop reads it.
     """
 
     accelerator: Any
@@ -72,6 +75,8 @@ class ObservedLoop:
     schedulers: Sequence[Any]
     num_microbatches: int
     counts_batches: bool
+    batch_counters: frozenset[str]
+    index: tuple[str, int] | None
     code: CodeType
 
 
@@ -93,12 +98,12 @@ class _WeightCopy:
 
 def _find_copies(optimizer: Any) -> list[_WeightCopy]:
     largest = max((each for each in optimizer_parameters(optimizer) if each.requires_grad), key=Tensor.numel)
-    gradients = {id(each.grad) for each in optimizer_parameters(optimizer)}
+    trained = {id(each) for parameter in optimizer_parameters(optimizer) for each in (parameter, parameter.grad)}
     return [
         _WeightCopy(each)
         for each in _find_objects(Tensor)
         if type(each) in (Tensor, nn.Parameter) and not (each.is_nested or each.is_meta or each.is_inference())
-        if each.shape == largest.shape and each.is_floating_point() and id(each) not in gradients
+        if each.shape == largest.shape and each.is_floating_point() and id(each) not in trained
     ]
 
 
@@ -119,7 +124,7 @@ class FirstSteps:
             raise StrategyError("the script reads its batches in another thread.\n  loop over the prepared loader")
         self._code = frame.f_code
 
-        objects = _find_objects(Optimizer, LRScheduler, zip, itertools.islice, itertools.cycle)
+        objects = _find_objects(Optimizer, LRScheduler, enumerate, zip, itertools.islice, itertools.cycle)
         self._check_other_optimizers(objects)
         self._schedulers = self._find_schedulers(objects)
         readers = {type(each) for each in objects if _reads_from(each, self._pass.iterator())}
@@ -128,8 +133,12 @@ class FirstSteps:
                 "itertools.cycle repeats the batches of the first epoch.\n  loop over the loader in `while True`"
             )
         self._counter: str | None = None
-        if readers or not is_in_for_statement(frame.f_code, self._pass.callers[frame]):
+        self._index: tuple[str, int] | None = None
+        offset = self._pass.callers[frame]
+        if readers - {enumerate} or not is_in_for_statement(frame.f_code, offset):
             self._counter = "by asking for each one"
+        elif readers and (name := first_target(frame.f_code, offset)) and read_numbers(frame).get(name) in (0, 1):
+            self._index = (name, int(read_numbers(frame)[name]))
 
         self._step_sizes: list[int] = []
         self._num_passes = 0
@@ -153,7 +162,7 @@ class FirstSteps:
         found = [
             each
             for each in objects
-            if isinstance(each, LRScheduler) and innermost_optimizer(getattr(each, "optimizer", each)) is optimizer
+            if isinstance(each, LRScheduler) and innermost_optimizer(vars(each).get("optimizer", each)) is optimizer
         ]
         parts = [part for each in found for part in getattr(each, "_schedulers", ())]
         prepared = self.accelerator._schedulers
@@ -220,6 +229,8 @@ class FirstSteps:
             schedulers=self._schedulers,
             num_microbatches=size,
             counts_batches=counter is not None,
+            batch_counters=frozenset(self._batch_counters),
+            index=self._index if self._index is not None and self._index[0] in self._reads else None,
             code=self._code,
         )
 

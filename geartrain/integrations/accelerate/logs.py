@@ -3,6 +3,7 @@
 Each pass has some *terms*: the loss, and the other new scalar tensors of the function that calls `backward`. Their sums
 travel with the rounds. If a logged number equals a term, or its sum over the last steps divided by a usual count, it is
 replaced by the same expression of the job's terms. Anything else, such as a learning rate, stays.
+Between two epochs, the same holds for the sums in the loop's variables, which scripts print.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from types import FrameType
@@ -21,13 +22,14 @@ from torch import Tensor
 from geartrain.attach.job import AttachedJob
 from geartrain.common.sharing import Weighting
 from geartrain.common.torch_compat.autograd_graph import loss_denominator
-from geartrain.integrations.accelerate.loop_frame import variables_of
+from geartrain.integrations.accelerate.loop_frame import read_scalar_tensors
 
 _LOSS = "the loss"
 _WEIGHT_PREFIX = "weight of "
 _MAX_TERMS = 12
 _MAX_UNREAD_STEPS = 64  # reading waits for the device
 _TOLERANCE = 2e-5  # of a long sum in 32 bits
+_CONSTANT_TOLERANCE = 1e-6  # a constant may equal the mean of a tensor that was made from it
 
 _Form = tuple[str, str, str]
 """How a script has computed a value: the names of a term, a window and a divisor."""
@@ -113,26 +115,20 @@ class LoggedValues:
         """Call before `backward`, which sends the terms if it ends a step."""
         job = self._job
         is_sent = job is not None and job.elastic is not None and not job.driver.dispatcher.shield.is_void
-        if loss.numel() != 1 or not (is_sent or self._accelerator.trackers):
+        if loss.numel() != 1:
             return
         if self._is_new_epoch:
             self._is_new_epoch = False
             self._read_steps()
             self._epoch = _Window()
         terms = self._find_terms(loss, caller)
-        if self._accelerator.trackers:
-            self._passes.append(terms)
-            self._last_terms = terms
+        self._passes.append(terms)
+        self._last_terms = terms
         if job is not None and is_sent:
             self._send(job, terms, loss, ends_step=ends_step)
 
     def _find_terms(self, loss: Tensor, caller: FrameType) -> dict[str, Tensor]:
-        with variables_of(caller) as variables:
-            scalars = {
-                name: value
-                for name, value in variables.items()
-                if type(value) is Tensor and value.ndim == 0 and value.is_floating_point() and value is not loss
-            }
+        scalars = {name: value for name, value in read_scalar_tensors(caller).items() if value is not loss}
         earlier, self._variables = self._variables, {name: weakref.ref(value) for name, value in scalars.items()}
         new = [(name, value) for name, value in scalars.items() if name not in earlier or earlier[name]() is not value]
         terms = [(_LOSS, loss), *sorted(new)[:_MAX_TERMS]]
@@ -150,7 +146,8 @@ class LoggedValues:
             elif weighting is Weighting.SUM:
                 factor = 1 / len(step.work.batches)
             sums = {term: factor * value if weight else 0 * value.nan_to_num() for term, value in terms.items()}
-            job.elastic.metrics.add_sums({**sums, **{_WEIGHT_PREFIX + term: weight for term in terms}})
+            if job.ctx.elastic is not None and not job.ctx.elastic.is_solo:  # reading them would wait for the device
+                job.elastic.metrics.add_sums({**sums, **{_WEIGHT_PREFIX + term: weight for term in terms}})
             self._step_losses.append((sums[_LOSS], weight))
         if ends_step:
             losses, self._step_losses = self._step_losses, []
@@ -188,6 +185,24 @@ class LoggedValues:
             return dict(values)
         self._read_steps()
         return {name: self._correct(name, value) for name, value in values.items()}
+
+    def correct_sums(self, variables: Mapping[str, Any], counters: Collection[str]) -> dict[str, Any]:
+        """After an epoch, return the job's values for the variables that have summed a term or counted the batches."""
+        self._read_steps()
+        epoch = self._epoch
+        if self._passes or not epoch.is_shared or epoch.steps < 2:
+            return {}
+        corrected: dict[str, Any] = {}
+        for name, value in variables.items():
+            if type(value) is int:
+                if name in counters and epoch.passes - value in (0, 1):
+                    corrected[name] = value + epoch.batches - epoch.passes
+            elif number := value.item() if isinstance(value, Tensor) else value:
+                forms = self._explain(number, {"epoch": epoch, "all": self._all})
+                result = next((each for (_, window, _), each in forms if window != "step"), None)
+                if result is not None and not math.isclose(result, number, rel_tol=_CONSTANT_TOLERANCE):
+                    corrected[name] = value.new_tensor(result) if isinstance(value, Tensor) else result
+        return corrected
 
     def _correct(self, name: str, value: Any) -> Any:
         if not (isinstance(value, float) or (getattr(value, "shape", None) == () and hasattr(value, "item"))):

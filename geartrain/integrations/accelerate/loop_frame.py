@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from types import CodeType, FrameType, SimpleNamespace
 from typing import Any
 
+from torch import Tensor
+
 _HAS_LIVE_LOCALS = sys.version_info >= (3, 13)  # before, a function's `f_locals` is a copy
 _MAX_COUNT = 2**63
 
@@ -45,12 +47,24 @@ def read_numbers(frame: FrameType) -> dict[str, float]:
     }
 
 
+def read_scalar_tensors(frame: FrameType) -> dict[str, Tensor]:
+    """Return the variables that could be losses, or their sums."""
+    with variables_of(frame) as variables:
+        return {
+            name: value
+            for name, value in variables.items()
+            if type(value) is Tensor and value.ndim == 0 and value.is_floating_point()
+        }
+
+
 def _find_owners(frame: FrameType, variables: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     owners = {"global": frame.f_globals} if frame.f_code.co_flags & inspect.CO_OPTIMIZED else {}
     for name, value in variables.items():
         kind = type(value)
         is_own = (
-            name == "self" or kind is SimpleNamespace or kind.__module__ in ("__main__", frame.f_globals["__name__"])
+            name == "self"
+            or kind is SimpleNamespace
+            or kind.__module__ in ("__main__", frame.f_globals.get("__name__"))
         )
         if is_own and kind.__dictoffset__ and not issubclass(kind, type):
             owners[name] = vars(value)
@@ -70,7 +84,8 @@ def assign_variables(frame: FrameType, values: Mapping[str, Any]) -> None:
         owners = _find_owners(frame, variables)
         for name, value in values.items():
             owner, _, key = name.rpartition(".")
-            (owners[owner] if owner else variables)[key] = value
+            place = owners[owner] if owner else variables
+            place[key] = type(place[key])(value) if isinstance(place[key], float) else value  # NumPy's has methods
         if not _HAS_LIVE_LOCALS:
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
@@ -137,6 +152,29 @@ class ReadVariables:
 
 def _ignore_call(frame: FrameType, event: str, argument: Any) -> None:
     """Python follows a frame only while the thread has some trace function."""
+
+
+def assign_at_next_line(frame: FrameType, name: str, value: int) -> None:
+    """Replace a value that the frame's `for` statement is about to store. A debugger prevents that."""
+    if sys.gettrace() is not None:
+        return
+
+    def assign(frame: FrameType, event: str, argument: Any) -> None:
+        frame.f_locals[name] = value  # Python writes it back after a trace function
+        frame.f_trace = None
+        sys.settrace(None)
+
+    frame.f_trace = assign
+    sys.settrace(_ignore_call)
+
+
+def first_target(code: CodeType, offset: int) -> str | None:
+    """Return `index` for a statement `for index, batch in ...`, which gets its next item at `offset`."""
+    following = (each for each in dis.get_instructions(code) if each.offset > offset and each.opname != "EXTENDED_ARG")
+    unpack, store = next(following), next(following)
+    if unpack.opname != "UNPACK_SEQUENCE" or not store.opname.startswith("STORE_"):
+        return None
+    return str(store.argval[0] if isinstance(store.argval, tuple) else store.argval)
 
 
 def is_in_for_statement(code: CodeType, offset: int) -> bool:

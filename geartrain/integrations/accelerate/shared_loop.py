@@ -25,7 +25,14 @@ from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer, num_optimizer_steps
 from geartrain.integrations.accelerate.first_steps import LoaderPass, ObservedLoop
 from geartrain.integrations.accelerate.logs import LoggedValues
-from geartrain.integrations.accelerate.loop_frame import LoopNumbers
+from geartrain.integrations.accelerate.loop_frame import (
+    LoopNumbers,
+    assign_at_next_line,
+    assign_variables,
+    find_frame,
+    read_numbers,
+    read_scalar_tensors,
+)
 
 
 class SharedLoop:
@@ -45,6 +52,7 @@ class SharedLoop:
         self.loop = loop
         self.has_batch = False
         self._logs = logs
+        self._shown_sums: dict[str, tuple[Any, float]] = {}  # each variable's own value, and the job's
         self._has_hidden_step = False
         self._has_trained_in_pass = False  # otherwise it may only have looked at a batch
         self._num_passes = 0  # of the open step
@@ -109,9 +117,11 @@ class SharedLoop:
         """Yield those of one pass over the loader."""
         self._has_trained_in_pass = False
         has_left = False
+        self._restore_own_sums()
         try:
             for batch in self._epoch() if self._job.is_main else self._all_batches:
                 self.has_batch = True
+                self._give_index_of_job()
                 yield batch
                 self._end_iteration()
         except GeneratorExit:
@@ -119,6 +129,9 @@ class SharedLoop:
         finally:
             self._end_iteration()
             self.update_weights()  # after a `break`, the script may save them
+        if self._job.is_main and self._has_trained_in_pass:
+            with self._job.driver.dispatcher.shield:
+                self._show_sums_of_job()
         progress = self._job.driver.progress
         if has_left and progress.is_step_taken and not self._job.is_main:
             self._wait_after_break()
@@ -132,6 +145,31 @@ class SharedLoop:
     def _batches_of_all_epochs(self) -> Generator[Any, None, None]:
         while not self._job.driver.progress.has_ended:
             yield from self._loader
+
+    def _give_index_of_job(self) -> None:
+        """Another node's `enumerate` also counts its tests, and knows nothing of epochs. A `break` may depend on it."""
+        loop = self.loop
+        if self._job.is_main or loop.index is None or (frame := find_frame(loop.code)) is None:
+            return
+        name, start = loop.index
+        index = self._job.driver.progress.position.index * loop.num_microbatches + self._num_passes
+        assign_at_next_line(frame, name, start + index)
+
+    def _show_sums_of_job(self) -> None:
+        """The script is about to divide its sum of losses by the length of the loader."""
+        if (frame := find_frame(self.loop.code)) is None:
+            return
+        own = read_numbers(frame) | read_scalar_tensors(frame)
+        corrected = self._logs.correct_sums(own, self.loop.batch_counters)
+        assign_variables(frame, corrected)
+        self._shown_sums = {name: (own[name], float(value)) for name, value in corrected.items()}
+
+    def _restore_own_sums(self) -> None:
+        """A sum that the script has not reset goes on with its own passes, by which `LoggedValues` knows it."""
+        shown, self._shown_sums = self._shown_sums, {}
+        if shown and (frame := find_frame(self.loop.code)) is not None:
+            now = read_numbers(frame) | read_scalar_tensors(frame)
+            assign_variables(frame, {name: own for name, (own, value) in shown.items() if now.get(name) == value})
 
     def _wait_after_break(self) -> None:
         """The main node's script has reached the same `break`. Exit here, unless it begins another epoch."""
