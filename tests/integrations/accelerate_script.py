@@ -134,8 +134,7 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
         printed.append([epoch_loss.item() / len(loader), epoch_loss.item() / (index + 1), running_loss])
         if decay is not None:
             decay.step()
-        evaluated = [tests] if workers else [tests, loader]  # new workers would draw a seed, and change the next order
-        errors = torch.cat([evaluate(accelerator, model, each, inputs) for each in evaluated])
+        errors = torch.cat([evaluate(accelerator, model, each, inputs) for each in (tests, loader)])
         accelerator.log({"error": errors.sum(), "epoch loss": epoch_loss.item() / len(loader)}, step=global_step)
 
     accelerator.wait_for_everyone()

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat.introspection import tensor_version
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.integrations.accelerate.loop_frame import (
@@ -90,7 +91,7 @@ class _WeightCopy:
     def _describe(self) -> tuple[int, float] | None:
         tensor = self._tensor()
         # A write to `data` keeps the version.
-        return None if tensor is None else (tensor._version, tensor.detach().sum().nan_to_num().item())
+        return None if tensor is None else (tensor_version(tensor), tensor.detach().sum().nan_to_num().item())
 
     def has_changed(self) -> bool:
         return self._describe() not in (None, self._state)

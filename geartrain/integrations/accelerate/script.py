@@ -40,7 +40,7 @@ _OUTPUTS = ("init_trackers", "log", "save", "save_model", "save_state", "load_st
 _Place = list[tuple[CodeType, int]]
 
 
-class _Stage(enum.Enum):
+class _ScriptStage(enum.Enum):
     WATCHING = enum.auto()  # until the first steps have been taken
     SHARING = enum.auto()
     OVER = enum.auto()
@@ -51,8 +51,9 @@ class AccelerateScript:
 
     def __init__(self) -> None:
         self.accelerators = weakref.WeakSet[Any]()
-        self._stage = _Stage.WATCHING
+        self._stage = _ScriptStage.WATCHING
         self._passes: list[LoaderPass] = []  # that Accelerate itself serves
+        self._read_loaders = weakref.WeakSet[Any]()
         self._first_steps: FirstSteps | None = None
         self._logs: LoggedValues | None = None
         self._shared: SharedLoop | None = None
@@ -74,7 +75,7 @@ class AccelerateScript:
                 os._exit(0)
 
     def _stop_watching(self) -> None:
-        self._stage = _Stage.OVER
+        self._stage = _ScriptStage.OVER
         if self._first_steps is not None:
             self._first_steps.close()
         self._first_steps = None
@@ -83,7 +84,9 @@ class AccelerateScript:
 
     def iterate(self, own_batches: Callable[[Any], Any], loader: Any) -> Any:
         """Replace a prepared loader's `__iter__`."""
-        if self._stage is _Stage.OVER or not torch.is_grad_enabled():
+        starts_workers = loader not in self._read_loaders
+        self._read_loaders.add(loader)
+        if self._stage is _ScriptStage.OVER or not torch.is_grad_enabled():
             return own_batches(loader)
         prepared = self._find_prepared(loader)
         if prepared is None:
@@ -93,13 +96,12 @@ class AccelerateScript:
                 return own_batches(loader)
             return self._shared_batches(self._shared)
 
-        plain = prepared.base_dataloader
         started = LoaderPass(
             loader=prepared,
             epoch=loader.iteration,
             order=[],
             index=_num_skipped(loader),
-            starts_workers=loader is not prepared or plain._iterator is None,
+            starts_workers=starts_workers,
         )
         iterator = self._first_batches(started, own_batches(loader), loader)
         started.iterator = weakref.ref(iterator)
@@ -128,7 +130,7 @@ class AccelerateScript:
                 except StopIteration:
                     return
                 started.index += 1
-                if self._stage is _Stage.WATCHING:
+                if self._stage is _ScriptStage.WATCHING:
                     started.callers = {frame: frame.f_lasti for frame in current_stack()[1:]}
                 yield batch
                 del batch
@@ -156,7 +158,7 @@ class AccelerateScript:
             assert self._logs is not None, "the loop has run a backward pass"
             self._shared = SharedLoop(loop, started, self._logs, first.num_steps)
             self._stop_watching()
-            self._stage = _Stage.SHARING
+            self._stage = _ScriptStage.SHARING
         return self._shared
 
     def _is_training_pass(self, shared: SharedLoop, loader: Any, prepared: Any) -> bool:
@@ -179,7 +181,7 @@ class AccelerateScript:
     def backward(self, backward: Callable[..., None], accelerator: Any, loss: Tensor, **options: Any) -> None:
         """Replace `Accelerator.backward`."""
         caller = sys._getframe(2)
-        if self._stage is _Stage.WATCHING:
+        if self._stage is _ScriptStage.WATCHING:
             with self._or_alone():
                 self._watch_backward(accelerator, loss, caller)
         shared = self._shared
@@ -215,7 +217,7 @@ class AccelerateScript:
 
     def step(self, step: Callable[..., Any], optimizer: Any, *args: Any, **options: Any) -> Any:
         """Replace a prepared optimizer's `step`. It counts as a function of geartrain for `plain_loops`."""
-        if self._stage is _Stage.WATCHING and optimizer.gradient_state.sync_gradients:
+        if self._stage is _ScriptStage.WATCHING and optimizer.gradient_state.sync_gradients:
             with self._or_alone():
                 self._watch_update(optimizer)
         return step(optimizer, *args, **options)
@@ -257,7 +259,7 @@ class AccelerateScript:
     def _end_job(self, reason: StrategyError | None) -> None:
         shared, self._shared = self._shared, None
         assert shared is not None, "the job has begun"
-        self._stage = _Stage.OVER
+        self._stage = _ScriptStage.OVER
         if reason is not None:
             self._logs = None
             if not is_started_by_join():

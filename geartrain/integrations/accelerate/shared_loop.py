@@ -21,7 +21,6 @@ from torch import Tensor
 from geartrain.attach.attach import attach
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.pool_script import is_started_by_join
-from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer, num_optimizer_steps
 from geartrain.integrations.accelerate.first_steps import LoaderPass, ObservedLoop
 from geartrain.integrations.accelerate.logs import LoggedValues
@@ -85,11 +84,9 @@ class SharedLoop:
         index = start.index // loop.num_microbatches
         step = max(step, index)
         plain = loop.loader.base_dataloader
-        if plain.persistent_workers:
-            stop_persistent_workers(plain)
-            plain._iterator = None
-            if step > index and start.starts_workers:  # the job draws their seed only in its first epoch
-                order = _after_seed_of_workers(order, 0 if plain.generator is None else 1)
+        if plain.persistent_workers and start.starts_workers and step > index:
+            # The job draws their seed only in its first epoch.
+            order = _after_seed_of_workers(order, 0 if plain.generator is None else 1)
         progress.move_to(step)
         progress.position.move_to(start.epoch, index)
         progress.position.settle_order(order, step)
