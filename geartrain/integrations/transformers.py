@@ -350,7 +350,7 @@ class GeartrainTrainer(Trainer):
             self.args, gradient_accumulation_steps=1, ignore_data_skip=True, average_tokens_across_devices=False
         )
         # Before the script's callbacks, which may read the epoch.
-        self.callback_handler.callbacks.insert(0, _EpochCallback(self._loop))
+        self.callback_handler.callbacks.insert(0, _EpochCallback(self._loop, job_steps))
         self._restore.callback(self.remove_callback, _EpochCallback)
         if is_helper_node():
             self._follow_main_node()
@@ -515,13 +515,16 @@ def _is_not_about_empty_epoch(record: logging.LogRecord) -> bool:
 class _EpochCallback(TrainerCallback):
     """Shows the job's epoch, where the Trainer would count from this node's first step."""
 
-    def __init__(self, loop: TrainingLoopAdapter) -> None:
+    def __init__(self, loop: TrainingLoopAdapter, job_steps: JobSteps) -> None:
         self._loop = loop
+        self._source = job_steps.source
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
         job = self._loop.job
-        if job is not None and job.driver.progress.plan.steps_per_epoch:
-            state.epoch = job.step / job.driver.progress.plan.steps_per_epoch
+        if job is not None and job.driver.progress.plan.steps_per_epoch and self._source.num_batches:
+            epoch, steps = divmod(job.step, job.driver.progress.plan.steps_per_epoch)
+            # It counts batches, of which an epoch's last step may have fewer.
+            state.epoch = epoch + steps * self._source.batches_per_step / self._source.num_batches
 
 
 class _HelperCallback(TrainerCallback):
