@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import warnings
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from geartrain.common.sharing import AuditReport, audit_difference
+from geartrain.common.torch_compat import DispatchMode
 from geartrain.core.task.verification import noise, recorder
 from geartrain.core.task.verification.fields import (
     differing_field,
@@ -21,6 +23,7 @@ from geartrain.core.task.verification.fields import (
 )
 from geartrain.core.task.verification.noise import PortableNoise
 from geartrain.core.task.verification.rehearsal import Conditions, WatchedStep
+from tests.fake_cuda.processes import with_fake_gpu
 
 
 def make_model():
@@ -113,6 +116,43 @@ def test_an_error_in_our_part_of_the_main_nodes_step_only_spoils_the_audit(monke
     model = make_model()
     assert summarize(model) is None
     assert all(parameter.grad.any() for parameter in model[0].parameters())
+
+
+@pytest.mark.extended
+def test_a_compiled_model_that_does_not_fit_eagerly_moves_what_it_has_saved_to_the_cpu():
+    def work():
+        warnings.simplefilter("ignore", DeprecationWarning)  # importing the compiler raises some
+
+        class SmallCard(DispatchMode):
+            def __init__(self):
+                super().__init__()
+                self.limit = torch.cuda.memory_allocated() + 5 * 2**16
+
+            def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+                if op is torch.ops.aten.sin.default and torch.cuda.memory_allocated() > self.limit:
+                    raise torch.OutOfMemoryError
+                return op(*args, **(kwargs or {}))
+
+        def run(model):
+            step = WatchedStep(model, list(model.parameters()), Conditions.PORTABLE, seed=0, is_extra=False)
+            try:
+                values = model(torch.ones(4096, 4, device="cuda"))
+                for _ in range(20):
+                    values = values.sin()
+                values.mean().backward()
+            finally:
+                summary = step.end().summary
+            return summary.projections
+
+        model = nn.Linear(4, 4).cuda()
+        expected = run(model)
+        with SmallCard(), pytest.raises(torch.OutOfMemoryError):
+            run(model)
+        with SmallCard():
+            return expected, run(torch.compile(model))
+
+    expected, spilled = with_fake_gpu(work)
+    np.testing.assert_allclose(spilled, expected, rtol=1e-5)
 
 
 Pair = collections.namedtuple("Pair", "clean noisy")
