@@ -130,8 +130,12 @@ class DirectLink:
 
         self._socket.curve_server = True
         self._socket.ipv6 = interface == "*"
-        with suppress(zmq.ZMQBaseError):
-            self.port = self._socket.bind_to_random_port(f"tcp://{interface}", PORTS.start, PORTS.stop)
+        # `bind_to_random_port` would draw from the global generator, and so change a seeded script's numbers.
+        for port in (secrets.choice(PORTS) for _ in range(100)):
+            with suppress(zmq.ZMQBaseError):
+                self._socket.bind(f"tcp://{interface}:{port}")
+                self.port = port
+                break
         self._listener = self._socket.get_string(zmq.LAST_ENDPOINT)
 
     @property
