@@ -4,7 +4,9 @@ from collections import defaultdict
 
 import numpy as np
 import torch
+from torch.utils.data import DataLoader
 
+from geartrain.attach.data.batch_source import BatchSource, order_checksum
 from geartrain.attach.data.sampler_state import SamplerState
 
 
@@ -37,3 +39,16 @@ def test_a_late_node_gets_the_indices_with_which_the_epoch_began_but_no_data():
     assert late.rows == main.rows and late.rows[7] == []
     assert late.order.tolist() == main.order.tolist()
     assert len(state["values"]) < 1000
+
+
+def test_an_order_without_the_global_generators_still_seeds_them():
+    class Shuffled:
+        def __iter__(self):
+            return iter(np.random.permutation(8).tolist())
+
+    source = BatchSource(DataLoader(range(8), 4, sampler=Shuffled()), 1)
+    stored = [torch.get_rng_state()]  # as in a checkpoint of an earlier release
+    first, last = source.read_epoch(0, stored)
+    expected = np.random.RandomState(order_checksum(stored) % 2**32).permutation(8).tolist()
+    assert first.batches[0] + last.batches[0] == expected
+    assert len(last.next_order) == len(source.generators) == 3

@@ -295,13 +295,13 @@ def test_nodes_draw_other_noise_from_the_scripts_own_generators(num_workers, tmp
     assert all(main.metrics[f"epoch {epoch}"] == other.metrics[f"epoch {epoch}"] for epoch in range(3))
 
 
-@pytest.mark.parametrize("kind", ["sampler", "stream"])
+@pytest.mark.parametrize("kind", ["sampler", "stream", "sampler with global generators"])
 def test_a_late_node_follows_the_order_of_a_sampler_with_generators_and_state(kind, tmp_path):
     class Shuffled(IterableDataset):
         def __init__(self, get):
             self.get = get
-            self.generator = np.random.default_rng(0)
-            self.python = random.Random(0)
+            self.generator = np.random if "global" in kind else np.random.default_rng(0)
+            self.python = random if "global" in kind else random.Random(0)
             self.rows = list(range(60))
             self.num_epochs = 0
 
@@ -314,10 +314,12 @@ def test_a_late_node_follows_the_order_of_a_sampler_with_generators_and_state(ki
             return map(self.get, np.roll(self.generator.permutation(self.rows), self.num_epochs).tolist())
 
     def train_in_order(attach, on_batch=ignore_batch):
+        random.seed(0)
+        np.random.seed(0)
         model = make_model()
         optimizer = torch.optim.SGD(model.parameters(), 0.02)
         job = attach(model, optimizer)
-        if kind == "sampler":
+        if kind != "stream":
             loader = job.shard(DataLoader(DATASET, 12, sampler=Shuffled(int)))
         else:
             loader = job.shard(DataLoader(Shuffled(DATASET.__getitem__), 12))

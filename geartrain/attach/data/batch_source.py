@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 SampleOrder = list[Tensor]
 """The states of PyTorch's global CPU generator and of the loader's own, which decide the order of an epoch."""
 
+_TORCH_SAMPLER_MODULES = ("torch.", "builtins", "accelerate.", "transformers.")  # they draw only with PyTorch
 _CHECKED_VALUES = 8  # of each array in a stream's sample
 
 
@@ -99,6 +100,8 @@ class BatchSource:
         self.generators: list[Any] = self._torch_generators()
         self._first_checksums = [0] * len(self.generators)
         self._add_own_generators()
+        self._num_seeding_generators = len(self.generators)  # a script may leave the following ones unseeded
+        self._add_global_generators()
         self.batch_size: int = getattr(self._batch_sampler, "batch_size", None) or self._first_batch_size()
 
     def _remove_sharding_of_accelerate(self) -> None:
@@ -146,6 +149,15 @@ class BatchSource:
         else:
             self.generators += found
             self._first_checksums += [each.checksum() for each in found]
+
+    def _add_global_generators(self) -> None:
+        """A script's own sampler may draw from NumPy's or Python's, and should give the rows that it gives alone."""
+        modules = [type(owner).__module__ for owner in self._own_order_objects()]
+        if not self.is_stream and not all(module.startswith(_TORCH_SAMPLER_MODULES) for module in modules):
+            from geartrain.core.task.own_generators import global_generators
+
+            self.generators += global_generators()
+            self._first_checksums += [0] * (len(self.generators) - self._num_seeding_generators)
 
     def needs_in_common(self, generator: OwnGenerator) -> bool:
         """Return whether the order depends on `generator`, although it is no part of a `SampleOrder`."""
@@ -201,18 +213,18 @@ class BatchSource:
         return order
 
     def _set_order(self, order: SampleOrder) -> None:
-        for generator, state in zip(self.generators, order, strict=True):
+        for generator, state in zip(self.generators, order, strict=False):
             generator.set_state(state.cpu().clone())
 
     @contextmanager
     def _using(self, order: SampleOrder, seed: int) -> Iterator[None]:
-        """Draw from `order` and advance it. Python's and NumPy's generators start from `seed`."""
+        """Draw from `order` and advance it. Python's and NumPy's generators start from `seed`, unless it has them."""
         previous = self.current_order()
         with fork_rng(seed):
             self._set_order(order)
             try:
                 yield
-                order[:] = self.current_order()
+                order[:] = self.current_order()[: len(order)]
             finally:
                 self._set_order(previous)
 
@@ -231,7 +243,8 @@ class BatchSource:
                 owner.set_epoch(epoch)
         batches = self._read_batches(starts_workers=is_first or not self.loader.persistent_workers)
         state = self.current_order()
-        state[: len(order or ())] = order or ()  # that of an older checkpoint has only PyTorch's generators
+        if order is not None:  # that of an older checkpoint has only PyTorch's generators
+            state = [*order, *state[len(order) : self._num_seeding_generators]]
         seeds = itertools.count(order_checksum(state))
 
         quiet_steps = self._steps_without_draws()
@@ -243,7 +256,7 @@ class BatchSource:
             before = list(state)
             with self._using(state, next(seeds)):
                 step = list(itertools.islice(batches, self.batches_per_step))
-            for generator, old, new in zip(self.generators, before, state, strict=True):
+            for generator, old, new in zip(self.generators, before, state, strict=False):
                 if torch.equal(generator.get_state(), old.cpu()):
                     generator.set_state(new)
             return step
@@ -256,6 +269,8 @@ class BatchSource:
             current = following
         if order is None:
             state = self.current_order()
+        elif len(state) < len(self.generators):  # all nodes must make the same guess
+            state += self.seeded_order(0)[len(state) :]
         yield StepSamples(batches=current, next_order=state)
 
     def _steps_without_draws(self) -> range:
@@ -302,7 +317,8 @@ class BatchSource:
         """Start loading these batches of indices, in place of earlier ones. Worker processes are reused."""
         self._requests.batches = batches
         if self._index_loader is None:
-            seed = order_checksum(self.current_order()) + self._num_epochs_read  # it draws no random number
+            order = self.current_order()[: self._num_seeding_generators]
+            seed = order_checksum(order) + self._num_epochs_read  # it draws no random number
             self._index_loader = self._new_loader(
                 batch_sampler=self._requests,
                 collate_fn=self.loader.collate_fn,

@@ -91,6 +91,12 @@ class OwnGenerator:
         self.manual_seed(self.checksum() ^ salt)
 
 
+def global_generators() -> list[OwnGenerator]:
+    """Return NumPy's and Python's."""
+    draws: list[Any] = [np.random.random, random.random]
+    return [OwnGenerator(draw.__self__) for draw in draws]
+
+
 def bit_generator_of(generator: Any) -> Any:
     """Return the source of a NumPy generator's bits. Only the global `RandomState` has a public name for it."""
     return generator._bit_generator
@@ -129,9 +135,8 @@ def script_generators(*roots: Any) -> list[OwnGenerator]:
 
 def find_generators(roots: Iterable[Any], *, without: Iterable[Any] = ()) -> list[OwnGenerator]:
     """Return those that `roots` lead to, the nearest first, and not by way of `without`. Global ones are left out."""
-    global_draws: list[Any] = [np.random.random, random.random]
-    global_generators = [torch.default_generator, *(draw.__self__ for draw in global_draws)]
-    seen = {id(each): each for each in (*without, *global_generators)}  # it keeps them alive, and so their ids unique
+    left_out = [torch.default_generator, *(each.generator for each in global_generators())]
+    seen = {id(each): each for each in (*without, *left_out)}  # it keeps them alive, and so their ids unique
     queue = deque(roots)
     found: list[OwnGenerator] = []
     while queue and len(seen) < _MAX_OBJECTS and len(found) < _MAX_GENERATORS:
