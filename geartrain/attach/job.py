@@ -285,8 +285,6 @@ class AttachedJob:
         """
         self._check_attached()
         weight = 0.0 if self.driver.dispatcher.shield.is_extra else self._progress.batch_weight
-        if (verifier := self.driver.provider.verifier) is not None:
-            values = verifier.for_whole_batch(values)
         self._tracked.add(values, weight, self.elastic)
 
     def metrics(self) -> dict[str, float]:

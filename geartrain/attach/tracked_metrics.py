@@ -28,15 +28,23 @@ class TrackedMetrics:
 
     def add(self, values: Mapping[str, Tensor | float], weight: float, elastic: ElasticSteps | None) -> None:
         """Count the values of a batch that is this fraction of its step."""
+        verifier = None if elastic is None else elastic.verifier
         for name, value in values.items():
             if not (value.numel() == 1 if isinstance(value, Tensor) else hasattr(value, "__float__")):
                 raise StrategyError(f"job.track takes single numbers, but {name} is none; pass its mean over the batch")
             number = value.detach().float().reshape(()) if isinstance(value, Tensor) else float(value)
+            if verifier is not None:
+                number = verifier.for_whole_batch({name: number}, weight)[name]
             weighted = number * weight if weight else 0.0  # a batch that only fills a step may give NaN
             self._sums[name] = self._sums.get(name, 0.0) + weighted
             self._weights[name] = self._weights.get(name, 0.0) + weight
-            if elastic is not None and weight:
-                elastic.metrics.add_sums({_SUM_PREFIX + name: weighted, _WEIGHT_PREFIX + name: weight})
+            if elastic is None or not weight:
+                continue
+            elastic.metrics.add_sums({_WEIGHT_PREFIX + name: weight})
+            if verifier is not None and (count := verifier.denominator_of(value)) is not None:
+                elastic.metrics.add_mean(_SUM_PREFIX + name, number, count, weight)
+            else:
+                elastic.metrics.add_sums({_SUM_PREFIX + name: weighted})
 
     def take(self, elastic: ElasticSteps | None) -> dict[str, float]:
         """Return the means since the last call. Until a round has brought any, they are this worker's."""

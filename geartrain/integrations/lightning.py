@@ -290,11 +290,13 @@ class GeartrainStrategy(MpsCapableStrategy):
                 LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
             )
         assert job.ctx.elastic is not None, "the job has other nodes"
+        verifier = job.elastic.verifier
         logs = JobLogs(
             job.elastic.metrics,
             job.ctx.elastic,
             epoch_loop._results,
             self.lightning_module,
+            (lambda values, weight: values) if verifier is None else verifier.for_whole_batch,
             is_first_worker=job.ctx.rank == 0,
         )
         self._set_while_training(self, "_logs", logs)
@@ -352,11 +354,15 @@ class GeartrainStrategy(MpsCapableStrategy):
         self._drop_logs_if_alone()
         is_extra = self._loop.job is not None and self._loop.job.driver.dispatcher.shield.is_extra
         output = None  # if memory runs out
-        if is_extra and self._microbatch_index == 0:
-            with self._loop.around_passes():
+        if is_extra:
+            with ExitStack() as stack:
+                if self._microbatch_index == 0:
+                    stack.enter_context(self._loop.around_passes())
+                if self._logs is not None:
+                    stack.enter_context(self._logs.testing())
                 output = super().training_step(*args, **options)
             return output
-        if self._logs is None or step is None or is_extra:
+        if self._logs is None or step is None:
             return super().training_step(*args, **options)
         weight = step.microbatches[self._microbatch_index].weight
         ends_epoch = _ends_epoch(self.lightning_module.trainer)

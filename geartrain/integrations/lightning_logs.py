@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -25,12 +25,21 @@ class JobLogs:
         results: The collection in which Lightning keeps the values of the training loop.
         module: Its TorchMetrics objects are combined too. A `MeanMetric` gets one value for each step, since many
             scripts log their loss in one.
+        for_whole_batch: See `Verifier`.
         is_first_worker: Whether this worker is the first of its node.
     """
 
     def __init__(
-        self, job_metrics: JobMetrics, node: ElasticNode, results: Any, module: nn.Module, *, is_first_worker: bool
+        self,
+        job_metrics: JobMetrics,
+        node: ElasticNode,
+        results: Any,
+        module: nn.Module,
+        for_whole_batch: Callable[[dict[str, Any], float], dict[str, Any]],
+        *,
+        is_first_worker: bool,
     ) -> None:
+        self._for_whole_batch = for_whole_batch
         self._job_metrics = job_metrics
         self._results = results
         self._own_values = defaultdict[str, list[tuple[Tensor, float]]](list)
@@ -64,6 +73,22 @@ class JobLogs:
             del self._results.update_metrics
 
     @contextmanager
+    def testing(self) -> Iterator[None]:
+        """Show the split test what an extra step logs, so that it finds the values whose parts add up."""
+        update_metrics = self._results.update_metrics
+
+        def show(key: str, value: Any, batch_size: int) -> None:
+            if isinstance(value, Tensor) and self._results[key].meta.is_mean_reduction:
+                self._for_whole_batch({key: value}, 0.0)
+            update_metrics(key, value, batch_size)
+
+        self._results.update_metrics = show
+        try:
+            yield
+        finally:
+            del self._results.update_metrics
+
+    @contextmanager
     def _collecting_metric(self, key: str, fraction: float) -> Iterator[None]:
         """Let the metric's updates in this block last only until its end."""
         metric = self._metrics[key]
@@ -85,6 +110,8 @@ class JobLogs:
 
     def _add(self, key: str, value: Tensor, weight: float, *, is_sum: bool) -> None:
         value = value.detach().float()
+        if not is_sum:
+            value = self._for_whole_batch({key: value}, weight)[key]
         self._own_values[key].append((value, weight))
         if weight == 0:  # the micro-batch only repeats another worker's sample
             return

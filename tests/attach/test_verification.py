@@ -355,8 +355,8 @@ def test_nodes_draw_other_rows_from_the_scripts_own_generator(tmp_path):
     assert len(set(main.rows + other.rows)) == 12 * 12
 
 
-def train_with_own_schedule(attach, on_batch=ignore_batch):
-    """Return the weights and the logged values. The loss is a sum, and a counter sets the rate after backward."""
+def train_with_own_schedule(attach, loss_of, on_batch=ignore_batch):
+    """Return the weights and the logged values. A counter sets the rate after backward."""
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters())
     job = attach(model, optimizer)
@@ -369,7 +369,7 @@ def train_with_own_schedule(attach, on_batch=ignore_batch):
             for rows, targets in loader:
                 on_batch(job, rows)
                 optimizer.zero_grad()
-                loss = summed(model, INPUTS[rows], targets, epoch)
+                loss = loss_of(model, INPUTS[rows], targets, epoch)
                 own.append([loss.item(), rows.float().mean().item()])
                 job.track(loss=loss, row=rows.float().mean())
                 loss.backward()
@@ -380,11 +380,12 @@ def train_with_own_schedule(attach, on_batch=ignore_batch):
     return flat_weights(model), logged
 
 
-def test_a_late_node_follows_a_hand_written_schedule_and_tracked_sums_cover_the_batch(tmp_path):
+@pytest.mark.parametrize("loss_of", [summed, class_weights])
+def test_a_late_node_follows_a_hand_written_schedule_and_tracked_losses_cover_the_batch(loss_of, tmp_path):
     main, other, log = run(
-        lambda attach, node: train_with_own_schedule(attach, node.on_batch), tmp_path, min_nodes=1, join_step=3
+        lambda attach, node: train_with_own_schedule(attach, loss_of, node.on_batch), tmp_path, min_nodes=1, join_step=3
     )
-    torch.testing.assert_close(main.result, train_with_own_schedule(Unattached), rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(main.result, train_with_own_schedule(Unattached, loss_of), rtol=1e-4, atol=1e-5)
     assert len(other.rows) > 60 and "repaired" not in log
 
 

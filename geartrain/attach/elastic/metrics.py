@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,6 +11,8 @@ from torch import Tensor
 
 from geartrain.common.job_record import JobRecord
 from geartrain.core.elastic import ElasticNode, Work
+
+_MEAN_PREFIXES = ("<total> ", "<items> ", "<weight> ")
 
 
 class JobMetrics:
@@ -46,6 +49,11 @@ class JobMetrics:
         else:
             self._node.count(Work(sums=values))
 
+    def add_mean(self, name: str, mean: Tensor | float, count: float, weight: float) -> None:
+        """Count a mean over `count` items. The sum `name` gets that over the round's items, times their `weight`."""
+        values = (mean * count if count else 0.0, count, weight)
+        self._node.count(Work(sums={prefix + name: each for prefix, each in zip(_MEAN_PREFIXES, values, strict=True)}))
+
     def _add_to_sums(self, values: Mapping[str, Tensor | float]) -> None:
         for name, value in values.items():
             self._sums[name] = self._sums.get(name, 0.0) + value
@@ -75,8 +83,14 @@ class JobMetrics:
         if has_new_loss and not self._node.is_solo and record.loss is not None and math.isfinite(record.loss):
             self._losses.append(record.loss)
         rejected = {member.id for member in record.members if member.strikes}
+        sums = defaultdict[str, float](float)
         for node_id, report in record.reports.items():
             if node_id in rejected or (record.lost and report.has_skipped):  # its samples do not count here
                 continue
             self._notes += report.notes
-            self._add_to_sums(report.sums)
+            for name, value in report.sums.items():
+                sums[name] += value
+        for name in [key.removeprefix(_MEAN_PREFIXES[0]) for key in sums if key.startswith(_MEAN_PREFIXES[0])]:
+            total, count, weight = (sums.pop(prefix + name, 0.0) for prefix in _MEAN_PREFIXES)
+            sums[name] += total / count * weight if count else 0.0
+        self._add_to_sums(sums)

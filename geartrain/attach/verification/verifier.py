@@ -512,17 +512,26 @@ class Verifier(LoopObserver):
         record = self._node.record
         return record is None or (len(record.members) == 1 and len(record.main.shards) == 1)
 
-    def for_whole_batch(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments of `AttachedJob.track`, with each sum over a part scaled to its whole batch."""
+    def for_whole_batch(self, values: dict[str, Any], weight: float) -> dict[str, Any]:
+        """Return what a pass with this fraction of its step logs, with each sum over a part scaled to its batch."""
         if isinstance(extra := self._dispatcher.shield, ExtraStep):
             for name, value in values.items():
                 extra.values[name] += value.item() if isinstance(value, Tensor) else float(value)
         progress = self._progress
-        if self._node.record is None or progress.open_step is None or not progress.batch_weight:
+        if self._node.record is None or progress.open_step is None or not weight:
             return values
-        fraction = progress.batch_weight * (len(progress.open_step.work.batches) or progress.plan.unit)
+        fraction = weight * (len(progress.open_step.work.batches) or progress.plan.unit)
         summed = self._node.record.sharing.summed_values
         return {name: value / fraction if name in summed else value for name, value in values.items()}
+
+    def denominator_of(self, value: Any) -> float | None:
+        """Return what a logged value of the open step divides by, if the step's parts count by that."""
+        step = self._progress.open_step
+        is_part = step is not None and not step.work.is_whole and not self._dispatcher.shield.is_void
+        if is_part and self.weighting is Weighting.DENOMINATOR and isinstance(value, Tensor) and not self._is_alone:
+            with suppress(RuntimeError):  # backward has freed its graph
+                return loss_denominator(value)
+        return None
 
     def before_update(self, optimizer: Optimizer) -> None:
         audit = self._audit
