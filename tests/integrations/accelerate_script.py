@@ -70,7 +70,7 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 40)
     loader = DataLoader(
-        range(rows), batch, shuffle=style != "capped", num_workers=workers, persistent_workers=workers > 0
+        range(rows), batch, shuffle="capped" not in style, num_workers=workers, persistent_workers=workers > 0
     )
     tests = DataLoader(range(7), batch_size=3)
     model, optimizer, tests, loader, scheduler = accelerator.prepare(model, optimizer, tests, loader, scheduler)
@@ -97,6 +97,8 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
         active = accelerator.skip_first_batches(loader, skipped * accumulation) if skipped else loader
         skipped = 0
         for index, samples in enumerate(active):
+            if style == "capped before" and index == 40:
+                break
             with accelerator.accumulate(model):
                 if note_rows(samples) and os.environ.get("LAST_STEP") == str(global_step):
                     signal.raise_signal(signal.SIGKILL)

@@ -24,6 +24,9 @@ SHARED = {
     "own accumulation": {"arguments": ["style=manual", "batch=4", "accumulation=2", "rows=48"]},
     "weight and rate by epoch": {"arguments": ["style=epochs", "steps=28"]},
     "epochs that end early": {"arguments": ["style=capped", "batch=2", "accumulation=1", "rows=90", "steps=135"]},
+    "a break before the body": {
+        "arguments": ["style=capped before", "batch=2", "accumulation=1", "rows=90", "steps=135"]
+    },
     "lost node": {"arguments": [], "helper_variables": {"LAST_STEP": "12"}},
 }
 ALONE = {

@@ -54,6 +54,7 @@ class SharedLoop:
         self._shown_sums: dict[str, tuple[Any, float]] = {}  # each variable's own value, and the job's
         self._has_hidden_step = False
         self._has_trained_in_pass = False  # otherwise it may only have looked at a batch
+        self._has_used_batch = False
         self._num_passes = 0  # of the open step
         self._numbers = LoopNumbers(loop.code, is_main=not is_started_by_join())
         self._job: AttachedJob = attach(
@@ -118,6 +119,7 @@ class SharedLoop:
         try:
             for batch in self._epoch() if self._job.is_main else self._all_batches:
                 self.has_batch = True
+                self._has_used_batch = False
                 self._give_index_of_job()
                 yield batch
                 self._end_iteration()
@@ -132,6 +134,10 @@ class SharedLoop:
         progress = self._job.driver.progress
         if has_left and progress.is_step_taken and not self._job.is_main:
             self._wait_after_break()
+        elif has_left and self._has_trained_in_pass and not (self._has_used_batch or self._job.is_main):
+            # The `break` precedes the loop's body. As on the main node, the open step gets the next epoch's batches.
+            self._all_batches.close()
+            self._all_batches = self._batches_of_all_epochs()
         elif progress.has_ended and not has_left:  # this exits on other nodes, and after SIGTERM
             self._job.finish()
 
@@ -196,6 +202,7 @@ class SharedLoop:
         """Report the loss, and return whether its backward pass is the last of a step."""
         loop = self.loop
         self._has_trained_in_pass = True
+        self._has_used_batch = True
         self._num_passes += 1
         if loop.counts_batches:
             ends_step = self._num_passes == loop.num_microbatches or loop.loader.end_of_dataloader
