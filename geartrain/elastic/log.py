@@ -53,8 +53,7 @@ class JobLog:
             self._last_event = 0 if record.main_id == own_id or not record.events else record.events[-1].number
         for event in record.events:
             is_own_exit = event.node_id == own_id and event.kind in ("left", "refused")  # its loop says why
-            is_after_end = event.kind == "failed" and record.has_ended and event.step >= record.step  # nothing is lost
-            if event.number > self._last_event and event.kind != "joined" and not (is_own_exit or is_after_end):
+            if event.number > self._last_event and event.kind != "joined" and not is_own_exit:
                 logger.warning("%s", event)
                 if event.kind in ("left", "failed", "late", "evicted"):
                     self._announced.discard(event.name)

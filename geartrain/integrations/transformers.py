@@ -48,6 +48,7 @@ _OVERRIDDEN_METHODS = (
     "evaluation_loop",
     "_wrap_model",
     "_maybe_log_save_evaluate",
+    "_inner_training_loop",
     "_save_checkpoint",
     "_save_optimizer_and_scheduler",
     "_load_optimizer_and_scheduler",
@@ -174,10 +175,15 @@ class GeartrainTrainer(Trainer):
                 if self._loop.job is not None and self._loop.job.step == self.state.global_step:
                     self._loop.save_after_error(lambda: self._save_checkpoint(self.model, None))
                 raise
-            self._loop.detach_strategy()
             if self._job_losses:
                 output = output._replace(training_loss=output.metrics["train_loss"])
             return output
+
+    def _inner_training_loop(self, *args: Any, **options: Any) -> Any:
+        """End the job within `Trainer.train`. Once that returns, a pool stops the script on the other machines."""
+        output = super()._inner_training_loop(*args, **options)
+        self._loop.detach_strategy()
+        return output
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
         """Return the batches of a step. The first call attaches the strategy, after any checkpoint has been loaded."""

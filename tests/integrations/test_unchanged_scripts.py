@@ -102,4 +102,6 @@ def test_a_killed_script_resumes_on_two_nodes_and_ends_with_its_own_models(libra
     assert helper and sorted(rows_in(tmp_path / "main") + helper) == sorted(3 * list(range(48)))
     assert [path.name for path in (tmp_path / "helper").rglob("*") if path.is_file()] == ["rows"]
     assert (tmp_path / "helper-ended").exists()
+    # Counted before its job had ended, the first training would appear twice.
+    assert (tmp_path / "main-ended").read_text().count("\n") == 2
     assert "single sample" not in done.stderr
