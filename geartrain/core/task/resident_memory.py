@@ -93,7 +93,7 @@ def read_only_safetensors() -> Iterator[None]:
         is_weights = os.fspath(filename).endswith(".safetensors")
         return _ReadOnlyFile(filename) if is_weights else map_file(filename, *args, **kwargs)
 
-    UntypedStorage.from_file = staticmethod(from_file)  # type: ignore[method-assign, assignment]
+    UntypedStorage.from_file = staticmethod(from_file)  # type: ignore[method-assign]
     try:
         yield
     finally:
