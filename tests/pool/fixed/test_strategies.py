@@ -34,6 +34,7 @@ sys.exit(run._launch(request, resume=False))
 FAMILIES = ["powersgd", "diloco", "dpsgd", "parameter_server", "async_sgd", "gear", "fsdp", "pipeline", "switchml"]
 
 REFUSED = {"single": "trains in one process"}
+MIX_WHAT_HAS_ARRIVED = ("adpsgd", "pc_asgd")  # so their weights depend on timing, also under torchrun
 
 
 def train_on_pool(root, names, monkeypatch, *, behind_nat):
@@ -60,8 +61,9 @@ def train_under_torchrun(folder, names):
 
 def is_deterministic(name):
     strategy = parse(name)
-    needs = strategy.requirements
-    return strategy.effect not in ("asynchronous", "chosen") and not needs.dynamic_batch_size
+    if name in MIX_WHAT_HAS_ARRIVED or strategy.requirements.dynamic_batch_size:
+        return False
+    return strategy.effect not in ("asynchronous", "chosen")
 
 
 def check(root, names, monkeypatch, *, behind_nat):
