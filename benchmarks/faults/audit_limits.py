@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from benchmarks.common.results import Header, Outputs
 from geartrain.common.sharing import AuditReport, StepSummary, audit_difference
 from geartrain.core.task.verification.rehearsal import Conditions, WatchedStep
 from geartrain.core.task.verification.split import SplitTest
+from tests.fake_cuda.processes import with_fake_gpu
 
 AUDITS = 100
 STEPS_BETWEEN = 3
@@ -41,8 +43,8 @@ def _transformer() -> nn.Module:
 
 
 def _loss(model: nn.Module, inputs: Tensor, **options: float) -> Tensor:
-    outputs = model(inputs.to(next(model.parameters()).dtype)).float()
-    return nn.functional.cross_entropy(outputs, inputs[:, 0].argmax(1), **options)
+    outputs = model(inputs.to(next(model.parameters()))).float()
+    return nn.functional.cross_entropy(outputs, inputs[:, 0].argmax(1).to(outputs.device), **options)
 
 
 def _under_autocast(model: nn.Module, inputs: Tensor) -> Tensor:
@@ -52,7 +54,8 @@ def _under_autocast(model: nn.Module, inputs: Tensor) -> Tensor:
 
 OtherNode = Callable[[nn.Module, Tensor], Tensor]
 
-NODES: dict[str, tuple[torch.dtype, OtherNode]] = {
+NODES: dict[str, tuple[torch.dtype | str, OtherNode]] = {
+    "a fake GPU": ("cuda", _loss),
     "float64": (torch.float64, _loss),
     "bfloat16 autocast": (torch.float32, _under_autocast),
     "bfloat16 weights": (torch.bfloat16, _loss),
@@ -61,8 +64,8 @@ NODES: dict[str, tuple[torch.dtype, OtherNode]] = {
 }
 
 
-def _summarize(model: nn.Module, dtype: torch.dtype, loss_of: OtherNode, inputs: Tensor) -> StepSummary:
-    replica = copy.deepcopy(model).to(dtype)
+def _summarize(model: nn.Module, kind: torch.dtype | str, loss_of: OtherNode, inputs: Tensor) -> StepSummary:
+    replica = copy.deepcopy(model).to(kind)
     step = WatchedStep(replica, list(replica.parameters()), Conditions.PORTABLE, seed=0)
     loss = loss_of(replica, inputs)
     step.recorder.observe(loss)
@@ -95,7 +98,7 @@ def _differences(make_model: Callable[[], nn.Module], count: int) -> dict[str, l
 
 def limits(quick: bool) -> Outputs:
     models = [_classifier, _convolutions, _transformer, _narrow_classifier]
-    results = [_differences(make_model, 2 if quick else AUDITS) for make_model in models]
+    results = [with_fake_gpu(partial(_differences, make_model, 2 if quick else AUDITS)) for make_model in models]
     yield Header("the other node", "audits", "least", "most", "failed", "failed twice in a row")
     for name in NODES:
         values = [value for result in results for value in result[name]]
