@@ -180,7 +180,10 @@ class Machine:
                 )
             self._is_connected = True
         elif self._is_connected is not False and time.monotonic() - self._last_connected > _QUIET_SECONDS:
-            advice = "This machine keeps trying. Check `geartrain status` on the server's machine, and its firewall."
+            advice = (
+                "This machine keeps trying. Check `geartrain status` on the server's machine, and its firewall.\n"
+                f"If the server has moved, repeat `geartrain invite {self._invite.user}` there."
+            )
             self._say(f"Not connected: {self._connection.error}\n{advice}")
             self._is_connected = False
 
