@@ -2,6 +2,7 @@
 
 import gc
 import os
+import random
 import signal
 import sys
 from collections.abc import Iterator
@@ -74,6 +75,14 @@ def left_as_found() -> Iterator[None]:
         sys.path.remove(folder)
     assert not torch.distributed.is_initialized(), "the test left a process group behind"
     assert before == (torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads())
+
+
+@pytest.fixture(autouse=True)
+def no_constants_of_other_tests() -> Iterator[None]:
+    """Nodes that are threads restore each other's random states, such as the constant one of a split test."""
+    state = random.getstate()
+    yield
+    random.setstate(state)
 
 
 @pytest.fixture(autouse=True)

@@ -105,6 +105,17 @@ def test_constant_draws_do_not_depend_on_their_position(make):
     assert len(set(np.random.random(3))) == 3
 
 
+def test_blocks_that_end_in_another_order_restore_numpys_generator():
+    first, second = constant_draws([]), constant_draws([])
+    with fork_rng(0):
+        first.__enter__()
+        second.__enter__()
+        first.__exit__(None, None, None)
+        assert len(set(np.random.random(3))) == 1
+        second.__exit__(None, None, None)
+        assert len(set(np.random.random(3))) == 3
+
+
 def test_a_loop_that_waits_for_another_number_ends(monkeypatch):
     monkeypatch.setattr(module, "_MAX_CONSTANTS", 100)
     with fork_rng(0), constant_draws([]):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import random
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -69,6 +70,7 @@ class _ConstantBits(ctypes.Structure):
 
 
 _constant_bits = cache(_ConstantBits)  # never freed, since another thread may be drawing from it
+_stand_in_lock = threading.Lock()
 
 
 class _StandIn(np.random.MT19937):
@@ -76,7 +78,8 @@ class _StandIn(np.random.MT19937):
 
     def __init__(self, original: Any) -> None:
         super().__init__(0)
-        self._original = original
+        self.original = original
+        self.num_users = 0
 
     @property
     def capsule(self) -> Any:
@@ -84,11 +87,11 @@ class _StandIn(np.random.MT19937):
 
     @property
     def state(self) -> Any:
-        return self._original.state
+        return self.original.state
 
     @state.setter
     def state(self, state: Any) -> None:
-        self._original.state = state
+        self.original.state = state
 
 
 @contextmanager
@@ -109,9 +112,24 @@ def constant_draws(own: Sequence[OwnGenerator], constant: float = USUAL_CONSTANT
             if isinstance(generator, random.Random):
                 generator.setstate(python_state)
             elif isinstance(generator, np.random.Generator | np.random.RandomState):
-                is_legacy = isinstance(generator, np.random.RandomState)
-                base: Any = np.random.RandomState if is_legacy else np.random.Generator
-                original = bit_generator_of(generator)
-                stack.callback(base.__init__, generator, original)
-                base.__init__(generator, _StandIn(original))
+                stack.enter_context(_standing_in(generator))
         yield
+
+
+@contextmanager
+def _standing_in(generator: np.random.Generator | np.random.RandomState) -> Iterator[None]:
+    """Threads may enter and leave in any order. The last one restores the generator."""
+    base: Any = np.random.RandomState if isinstance(generator, np.random.RandomState) else np.random.Generator
+    with _stand_in_lock:
+        stand_in = bit_generator_of(generator)
+        if not isinstance(stand_in, _StandIn):
+            stand_in = _StandIn(stand_in)
+            base.__init__(generator, stand_in)
+        stand_in.num_users += 1
+    try:
+        yield
+    finally:
+        with _stand_in_lock:
+            stand_in.num_users -= 1
+            if stand_in.num_users == 0:
+                base.__init__(generator, stand_in.original)
