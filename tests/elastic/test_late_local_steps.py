@@ -109,15 +109,15 @@ def plain_diloco(model, nodes):
         for parameter in shared.parameters():
             parameter.grad = torch.zeros_like(parameter)
         for node, replica, optimizer in zip(nodes, replicas, optimizers, strict=True):
-            if first_step not in node.shares:
-                continue
-            start, stop = node.shares[first_step]
+            steps = range(first_step, min(first_step + PERIOD, STEPS))
+            shares = {step: node.shares[step] for step in steps if step in node.shares}  # they follow the speeds
             replica.load_state_dict(shared.state_dict())
-            for step in range(first_step, min(first_step + PERIOD, STEPS)):
+            for step, (start, stop) in shares.items():
                 backward(replica, step, start, stop)
                 optimizer.step()
+            weight = sum(stop - start for start, stop in shares.values()) / (len(steps) * BATCH)
             for parameter, own in zip(shared.parameters(), replica.parameters(), strict=True):
-                parameter.grad += (parameter - own).detach() * (stop - start) / BATCH
+                parameter.grad += (parameter - own).detach() * weight
         outer.step()
     return parameters_to_vector(shared.parameters()).detach()
 
