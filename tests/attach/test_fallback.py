@@ -261,12 +261,16 @@ def test_unfrozen_parameters_under_a_strategy_with_state(job_server, tmp_path):
 
 
 def test_an_error_in_an_audit(job_server, tmp_path):
-    def script(node):
-        with failing("geartrain.attach.verification.verifier.load_seeded", lambda: node.index == 0):
-            return loop(node)
+    """The job goes on, and postpones the audit."""
 
-    weights, line, other = run_main(script, job_server, tmp_path)
-    assert not other.rows and "ZeroDivisionError: injected" in line
+    def script(node):
+        verifier = "geartrain.attach.verification.verifier"
+        with failing(f"{verifier}.load_seeded", lambda: node.index == 0), mock.patch(f"{verifier}.logger") as logger:
+            return loop(node), str(logger.warning.call_args_list)
+
+    main, other = run_nodes(under_run(script), job_server, tmp_path, join_step=1, may_fail=True)
+    (weights, warnings), lines = main.result
+    assert not other.rows and not lines and warnings.count("ZeroDivisionError('injected')") == 1
     torch.testing.assert_close(weights, loop())
 
 
