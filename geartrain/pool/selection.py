@@ -311,7 +311,7 @@ class FileSelection:
         return is_excluded(name, self._exclude)
 
     def _environment_reason(self, name: str, path: Path, *, is_folder: bool) -> str | None:
-        if path.name.startswith(".") and name not in self._git.tracked and path.name != ".python-version":
+        if path.name.startswith(".") and name not in self._git.tracked and not _is_marker(path):
             return "hidden, and not tracked by git"
         return "an environment or a cache" if is_folder and is_environment(path) else None
 
@@ -356,6 +356,12 @@ def _names_output(option: str, path: Path) -> bool:
     if _OUTPUT_OPTION.fullmatch(option):
         return True
     return os.path.isdir(path) and bool(_OUTPUT_NAME.fullmatch(path.name)) and not _INPUT_OPTION.search(option)
+
+
+def _is_marker(path: Path) -> bool:
+    """Return whether a hidden file is one like `.project-root`, which tools look for and which can leak nothing."""
+    is_empty = os.path.isfile(path) and not path.is_symlink() and os.path.getsize(path) == 0
+    return is_empty or path.name == ".python-version"
 
 
 def _has_any(folder: Path, names: set[str]) -> bool:

@@ -77,7 +77,7 @@ def test_random_rules_select_what_git_lists(tmp_path, home, seed):
 
     def listed():
         names = git(project, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
-        return {name for name in names if not name.endswith(".gitignore")}
+        return {name for name in names if not name.endswith(".gitignore") or not (project / name).read_bytes()}
 
     is_ignored = subprocess.run(["git", "check-ignore", "-q", project], cwd=tmp_path / "repository", check=False)
     if is_ignored.returncode != 0 or project == tmp_path / "repository":

@@ -96,6 +96,12 @@ def test_ignored_outputs_stay_although_an_argument_names_them(project, rules):
         assert len(select(project, *arguments.split())) == 1, arguments
 
 
+def test_a_hidden_file_is_sent_if_it_is_empty(project):
+    create(project, ".project-root", "src/.here", ".cache/empty", text="")
+    create(project, ".history")
+    assert select(project) == {".project-root", "src/.here"}
+
+
 def test_environments_and_outputs_stay(project):
     create(project, "env/pyvenv.cfg", "env/lib/x.py", "__pycache__/x.pyc", "lightning_logs/version_0/metrics.csv")
     create(project, "out/checkpoint-5/trainer_state.json", "out/checkpoint-5/model.safetensors", ".geartrain/train/x")
