@@ -78,6 +78,27 @@ def test_under_run_only_the_main_node_goes_on_with_a_plain_loop(is_main, tmp_pat
     assert not is_main or done.stderr.count("\n") == 1
 
 
+WITHOUT_OPTIMIZER = """\
+import os, torch
+model = torch.nn.Linear(2, 2)
+for rate in (0, 0, 0, 0.1, 0.1, 0.1):
+    model(torch.ones(2)).square().sum().backward()
+    for weight in model.parameters():
+        weight.data.add_(weight.grad, alpha=-rate)
+    print(int(os.path.exists("ended")), end="")
+"""
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_a_loop_without_an_optimizer_gets_its_line_once_the_weights_change(tmp_path):
+    (tmp_path / "loop.py").write_text(WITHOUT_OPTIMIZER)
+    done = run_python(tmp_path, "loop.py", GEARTRAIN_JOIN="invite", GEARTRAIN_MAIN="1", **{ALONE_VARIABLE: "1"})
+    assert (done.returncode, done.stdout) == (0, "000011")
+    [line] = done.stderr.splitlines()
+    assert "without an optimizer" in line and "loop.py, line 4" in line
+
+
 def rows_in(folder):
     return [row for line in (folder / "rows").read_text().splitlines() for row in json.loads(line)]
 

@@ -35,10 +35,11 @@ _TRAINER_METHODS = {
 """For each module, the methods of its class `Trainer` or `Accelerator`, and their handlers."""
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
+_AUTOGRAD_MODULE = "torch.autograd"
 _GROUP_MODULE = "torch.distributed.distributed_c10d"
 
 _IS_PROGRAM = "GEARTRAIN_PROGRAM" in os.environ
-_PATCHED_MODULES = (_GROUP_MODULE, _OPTIMIZER_MODULE) if _IS_PROGRAM else (*_TRAINER_METHODS, _OPTIMIZER_MODULE)
+_PATCHED_MODULES = (_OPTIMIZER_MODULE, *([_GROUP_MODULE] if _IS_PROGRAM else [*_TRAINER_METHODS, _AUTOGRAD_MODULE]))
 
 _RANDOM_MODULES = ("random", "numpy.random", "torch")
 _seeds: dict[str, int] = {}  # of those that have not been imported yet
@@ -115,6 +116,26 @@ def _report_cards_at_first_step(optimizers: Any) -> None:
     optimizers.register_optimizer_step_post_hook(report)
 
 
+def _watch_backward(autograd: Any) -> None:
+    """A loop without an optimizer shows only in its backward passes."""
+    import contextlib
+    import functools
+
+    original = autograd.backward
+    is_watching = True
+
+    @functools.wraps(original)
+    def backward(tensors: Any, *args: Any, **options: Any) -> Any:
+        nonlocal is_watching
+        if is_watching:
+            is_watching = False
+            with contextlib.suppress(Exception):  # the script may not train at all, and so must not fail here
+                is_watching = importlib.import_module(f"{_HANDLERS}.plain_loops").check_backward(tensors)
+        return original(tensors, *args, **options)
+
+    autograd.backward = backward
+
+
 def _handler(path: str) -> Any:
     module_name, _, name = f"{_PROGRAM_HANDLERS if _IS_PROGRAM else _HANDLERS}.{path}".rpartition(".")
     try:
@@ -150,6 +171,9 @@ def _patch(module: Any) -> None:
         module.register_optimizer_step_pre_hook(lambda *_: _handler(check)())
         if "GEARTRAIN_CARD_USE" in os.environ:
             _report_cards_at_first_step(module)
+        return
+    if module.__name__ == _AUTOGRAD_MODULE:
+        _watch_backward(module)
         return
     if module.__name__ == _GROUP_MODULE:
         _redirect(module, "init_process_group", "init_process_group")

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import traceback
+import weakref
+from collections import deque
 from pathlib import Path
 
+import torch
 import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from geartrain.attach.alone import continue_alone, refuse_sharing
 from geartrain.attach.pool_script import is_first_training
@@ -15,6 +21,7 @@ from geartrain.common.library_releases import UnsupportedReleaseError, require_n
 from geartrain.pool.processes import is_extra_worker
 
 _PACKAGE_FOLDER = Path(__file__).parents[2]
+_STARTUP_FOLDER = Path(__file__).parents[1] / "startup"
 
 _TRAINING_METHODS = {
     "transformers/": ("transformers.trainer:Trainer", "train"),
@@ -42,7 +49,13 @@ _REASON = (
     "`loader = job.shard(loader)`, `for epoch in job.epochs(epochs)` and `job.finish()`"
 )
 
+_NO_OPTIMIZER = (
+    "this script updates its weights without an optimizer ({place}).\n"
+    "  use one of torch.optim, and add geartrain's five lines to the loop"
+)
+
 _is_checked = False
+_first_weight: tuple[weakref.ref[Tensor], float] | None = None  # with its norm in the first backward pass
 
 
 def check_optimizer_step() -> None:
@@ -56,12 +69,56 @@ def check_optimizer_step() -> None:
     _is_checked = True
 
 
-def _check_callers(callers: list[traceback.FrameSummary]) -> None:
+def check_backward(loss: object) -> bool:
+    """Find weights that change although no optimizer exists. Return whether to call this for the next pass too."""
+    global _first_weight
+    if _is_checked or not is_first_training():
+        return False
+    *callers, _, _ = traceback.extract_stack()
+    if _is_inside_job(callers):
+        return False
+    weight = None if _first_weight is None else _first_weight[0]()
+    if _first_weight is None or weight is None:
+        if (weight := _nearest_weight(loss)) is not None:
+            _first_weight = (weakref.ref(weight), _norm(weight))
+        return True
+    if _norm(weight) == _first_weight[1]:  # the script may be accumulating, or ranking its weights before it trains
+        return True
+    if not any(issubclass(type(each), Optimizer) for each in gc.get_objects()):
+        reason = _NO_OPTIMIZER.format(place=_place(callers))
+        _refuse(reason, f"geartrain: {reason}")
+    return False
+
+
+def _nearest_weight(loss: object) -> Tensor | None:
+    nodes = deque([getattr(loss, "grad_fn", None)])
+    seen = set(nodes)
+    while nodes:
+        node = nodes.popleft()
+        if type(weight := getattr(node, "variable", None)) is nn.Parameter:
+            return weight
+        following = [each for each, _ in getattr(node, "next_functions", ()) if each not in seen]
+        seen.update(following)
+        nodes.extend(following)
+    return None
+
+
+def _norm(weight: Tensor) -> float:
+    dtype = torch.promote_types(weight.dtype, torch.float32)
+    return float(torch.linalg.vector_norm(weight.detach(), dtype=dtype).nan_to_num())
+
+
+def _is_inside_job(callers: list[traceback.FrameSummary]) -> bool:
     from geartrain.attach.registry import ATTACHED_LOOPS
 
     # A library's training, `geartrain.train` and simulations all run below a function of geartrain.
-    is_inside = any(Path(caller.filename).is_relative_to(_PACKAGE_FOLDER) for caller in callers)
-    if is_inside or ATTACHED_LOOPS.loops_of_this_thread():
+    files = [Path(caller.filename) for caller in callers]
+    is_inside = any(file.is_relative_to(_PACKAGE_FOLDER) and file.parent != _STARTUP_FOLDER for file in files)
+    return is_inside or bool(ATTACHED_LOOPS.loops_of_this_thread())
+
+
+def _check_callers(callers: list[traceback.FrameSummary]) -> None:
+    if _is_inside_job(callers):
         return
     try:
         for folder, (owner, method) in _TRAINING_METHODS.items():
@@ -70,11 +127,20 @@ def _check_callers(callers: list[traceback.FrameSummary]) -> None:
     except UnsupportedReleaseError as error:
         continue_alone(error)
         return
-    own = [caller for caller in callers if "-packages" not in caller.filename] or callers
-    place = f"{own[-1].filename}, line {own[-1].lineno}"
+    place = _place(callers)
+    _refuse(_REASON.format(place=place), _FIVE_LINES.format(place=f"{place}."))
+
+
+def _place(callers: list[traceback.FrameSummary]) -> str:
+    libraries = ("-packages", str(_STARTUP_FOLDER))
+    own = [caller for caller in callers if not any(name in caller.filename for name in libraries)] or callers
+    return f"{own[-1].filename}, line {own[-1].lineno}"
+
+
+def _refuse(reason: str, exit_message: str) -> None:
     try:
-        refuse_sharing(StrategyError("{}", _REASON.format(place=place)))
+        refuse_sharing(StrategyError("{}", reason))
     except StrategyError:
-        raise SystemExit(_FIVE_LINES.format(place=f"{place}.")) from None
+        raise SystemExit(exit_message) from None
     if is_extra_worker() and not dist.is_initialized():  # it would repeat the training, and write the same files
         os._exit(0)
