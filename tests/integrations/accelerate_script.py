@@ -7,15 +7,17 @@ It writes `result.pt`, with the weights, their moving average and what it has lo
 
 import math
 import os
+import random
 import signal
 import sys
 from pathlib import Path
 
+import numpy as np
 import torch
 from accelerate import Accelerator
 from accelerate.tracking import GeneralTracker
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 OPTIONS = {"batch": 1, "accumulation": 4, "steps": 16, "rows": 26, "style": "", "resume": 0, "crash": 0, "workers": 0}
 
@@ -37,6 +39,39 @@ class Notes(GeneralTracker):
 
     def log(self, values, step=None):
         self.entries.append({"step": step, **{name: float(value) for name, value in values.items()}})
+
+
+class Shuffler:
+    """It keeps its list or its count, or else only draws from a global generator."""
+
+    def __init__(self, rows, style):
+        self.indices = list(range(rows))
+        self.num_passes = 0
+        self.style = style
+
+    def __len__(self):
+        return len(self.indices)
+
+    def __iter__(self):
+        self.num_passes += 1
+        if "counts" in self.style:
+            return iter(random.Random(self.num_passes).sample(self.indices, len(self.indices)))
+        indices = self.indices if "in place" in self.style else list(self.indices)
+        (np.random if "NumPy" in self.style else random).shuffle(indices)
+        return iter(indices)
+
+
+class Stream(Shuffler, IterableDataset):
+    pass
+
+
+class Pairs(Shuffler):
+    def __len__(self):
+        return len(self.indices) // 2
+
+    def __iter__(self):
+        rows = super().__iter__()
+        return map(list, zip(rows, rows, strict=True))
 
 
 def note_rows(rows):
@@ -62,6 +97,8 @@ def evaluate(accelerator, model, loader, inputs):
 
 def main(batch, accumulation, steps, rows, style, resume, crash, workers):
     torch.manual_seed(0)
+    random.seed(0)
+    np.random.seed(0)
     inputs = torch.randn(rows, 4)
     notes = Notes()
     is_manual = style == "manual"
@@ -72,6 +109,12 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
     loader = DataLoader(
         range(rows), batch, shuffle="capped" not in style, num_workers=workers, persistent_workers=workers > 0
     )
+    if "sampler" in style:
+        loader = DataLoader(range(rows), batch, sampler=Shuffler(rows, style))
+    elif "pairs" in style:
+        loader = DataLoader(range(rows), batch_sampler=Pairs(rows, style))
+    elif "stream" in style:
+        loader = DataLoader(Stream(rows, style), batch)
     tests = DataLoader(range(7), batch_size=3)
     model, optimizer, tests, loader, scheduler = accelerator.prepare(model, optimizer, tests, loader, scheduler)
     decay = torch.optim.lr_scheduler.ExponentialLR(optimizer.optimizer, 0.5) if style == "epochs" else None

@@ -27,6 +27,9 @@ SHARED = {
     "a break before the body": {
         "arguments": ["style=capped before", "batch=2", "accumulation=1", "rows=90", "steps=135"]
     },
+    "a sampler with a list": {"arguments": ["style=NumPy sampler, in place"]},
+    "a batch sampler with a count": {"arguments": ["style=pairs, counts", "batch=2", "rows=52"]},
+    "a shuffled stream": {"arguments": ["style=stream"]},
     "lost node": {"arguments": [], "helper_variables": {"LAST_STEP": "12"}},
 }
 ALONE = {

@@ -151,9 +151,9 @@ class BatchSource:
             self._first_checksums += [each.checksum() for each in found]
 
     def _add_global_generators(self) -> None:
-        """A script's own sampler may draw from NumPy's or Python's, and should give the rows that it gives alone."""
+        """A script's sampler or stream may draw from NumPy's or Python's, and should give the same rows as alone."""
         modules = [type(owner).__module__ for owner in self._own_order_objects()]
-        if not self.is_stream and not all(module.startswith(_TORCH_SAMPLER_MODULES) for module in modules):
+        if not all(module.startswith(_TORCH_SAMPLER_MODULES) for module in modules):
             from geartrain.core.task.own_generators import global_generators
 
             self.generators += global_generators()
@@ -164,8 +164,12 @@ class BatchSource:
         return any(each.generator is generator.generator for each in self._epoch_generators)
 
     def _first_batch_size(self) -> int:
+        sampler = copy.copy(self).follow_sampler()
         with self._using(self.seeded_order(0), seed=0):
-            return len(next(iter(self._batch_sampler)))
+            size = len(next(iter(self._batch_sampler)))
+        if sampler is not None:  # it may have counted an epoch, or shuffled its list
+            sampler.rewind()
+        return size
 
     def set_batch_size(self, batch_size: int) -> None:
         """Form batches of another size from the same sequence of samples. The user's loader does not change."""

@@ -55,6 +55,10 @@ class SamplerState:
             else:
                 setattr(self._owners[index], name, value)
 
+    def rewind(self) -> None:
+        """Give the owners the state that they had at first."""
+        self._apply(self._initial)
+
     def begin_epoch(self, epoch: int) -> None:
         """Call before the owners are read. If the main node has begun `epoch`, they get the state that it had then."""
         if self._is_received and epoch == self._epoch:

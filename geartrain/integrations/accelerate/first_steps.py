@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from geartrain.attach.data.sampler_state import SamplerState
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.introspection import tensor_version
@@ -43,6 +44,7 @@ class LoaderPass:
     Attributes:
         loader: The result of `prepare`, also if the script iterates over that of `skip_first_batches`.
         order: The `SampleOrder` when it began, or why the job cannot read this loader.
+        sampler: The state of the script's own sampler or stream at that time, if it has one.
         index: The batches of the epoch that were given or skipped.
         starts_workers: Whether the loader had no persistent workers yet.
         iterator: Returns the script's, without keeping it alive after a `break`.
@@ -54,6 +56,7 @@ class LoaderPass:
     order: list[Any] | Exception
     index: int
     starts_workers: bool
+    sampler: SamplerState | None = None
     iterator: Callable[[], object] = lambda: None
     callers: dict[FrameType, int] = field(default_factory=dict)
 

@@ -117,7 +117,9 @@ class AccelerateScript:
     def _first_batches(self, started: LoaderPass, batches: Any, loader: Any) -> Generator[Any, None, None]:
         """Yield Accelerate's own batches, until the job can take over."""
         try:
-            started.order = BatchSource(started.loader, 1).current_order()
+            source = BatchSource(started.loader, 1)
+            started.order = source.current_order()
+            started.sampler = source.follow_sampler()
         except Exception as error:  # it may be a loader for evaluation
             started.order = error
         if self._logs is not None and self._first_steps is not None and self._first_steps.loader is started.loader:

@@ -72,6 +72,8 @@ class SharedLoop:
         except BaseException:
             self._job.close()
             raise
+        if start.sampler is not None:  # the job reads this epoch again, and skips the first steps
+            start.sampler.rewind()
         self._all_batches = self._batches_of_all_epochs()
         logs.connect(self._job)
         if self._job.elastic is not None:
