@@ -211,7 +211,7 @@ class Member(Message):
         shards: The shard of the model that each of its workers holds.
         speed: Samples per second of compute, or None until it is measured.
         free_memory: The bytes of host memory that each of its workers could still allocate when it began.
-        can_look_ahead: False until the script's optimizers have taken a provisional step within its device's memory.
+        can_look_ahead: False until the loop's optimizers have taken a provisional step within its device's memory.
         max_share: The most samples of a global batch that it can take, if there is a limit.
         max_microbatch: The most samples that one of its workers can compute at once, if there is a limit.
         min_share, local_samples, needs_share: See `Capacity`.

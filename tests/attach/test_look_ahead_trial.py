@@ -1,10 +1,11 @@
 """`auto` looks ahead only once each node has taken a provisional step within its device's memory."""
 
 import math
+import os
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.auto.table import TableRow
@@ -12,6 +13,7 @@ from geartrain.core.optim.provisional_step import try_provisional_step
 from tests.auto.jobs import take_last_row
 from tests.fake_cuda import memory
 from tests.fake_cuda.processes import with_fake_gpu
+from tests.job_server import start_server
 from tests.script_nodes import run_nodes
 
 
@@ -30,10 +32,12 @@ class WithExtension(torch.optim.AdamW):
 
 
 class Paged(torch.optim.AdamW):
+    is_paged = True
+
     def step(self, closure=None):
         super().step(closure)
         for state in self.state.values():
-            state["exp_avg"].is_paged = True
+            state["exp_avg"].is_paged = self.is_paged
 
 
 def stepped(optimizer_class, device="cpu"):
@@ -103,3 +107,31 @@ def test_the_exchange_blocks_if_any_node_fails_its_trial(failing_node, job_serve
     main, other = run_nodes(script, job_server, tmp_path, join_step=3)
     assert other.rows and main.result[1] == other.result[1]
     assert (str(TableRow.LOOK_AHEAD.exchange(0)) in main.result[0]) == (failing_node is None)
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("failing_node", [None, 1])
+def test_a_task_too_looks_ahead_only_if_all_nodes_pass(failing_node, tmp_path):
+    def script(node):
+        take_last_row(setattr)
+
+        def create_optimizer(model):
+            optimizer = Paged(model.parameters())
+            optimizer.is_paged = node.index == failing_node
+            return optimizer
+
+        task = gt.Task(
+            model=lambda: torch.nn.Linear(8, 8),
+            train_data=TensorDataset(torch.eye(8).repeat(30, 1)),
+            loss=lambda model, batch: model(batch[0]).square().mean(),
+            optimizer=create_optimizer,
+            coupled_loss=False,
+        )
+        result = gt.train(task, steps=20, batch=12, join=os.environ["GEARTRAIN_JOIN"], main=node.index == 0)
+        return [change.strategy for change in result.changes]
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, _ = run_nodes(script, server, tmp_path, join_step=None)
+    assert main.result and (str(TableRow.LOOK_AHEAD.exchange(0)) in main.result) == (failing_node is None)

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 
 from torch.optim import Optimizer
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.dispatcher import HookDispatcher, LoopObserver
-from geartrain.common.errors import describe_error
 from geartrain.core.elastic import ElasticNode
-from geartrain.core.optim.provisional_step import try_provisional_step
-from geartrain.core.task.rng import fork_rng
-
-logger = logging.getLogger(__name__)
+from geartrain.core.optim.provisional_step import passes_provisional_step
 
 
 class LookAheadTrial(LoopObserver):
@@ -47,10 +42,5 @@ class LookAheadTrial(LoopObserver):
         dispatcher.restart_timer()
 
     def _try(self, optimizer: Optimizer) -> bool:
-        try:
-            with fork_rng(), self._dispatcher.trying_update():
-                try_provisional_step(optimizer, self._dispatcher.strategy_loop.model)
-        except Exception as error:  # the optimizer is a black box
-            logger.info("The job will not look ahead, because a provisional step has failed: %s", describe_error(error))
-            return False
-        return True
+        with self._dispatcher.trying_update():
+            return passes_provisional_step(optimizer, self._dispatcher.strategy_loop.model)

@@ -7,6 +7,7 @@ another optimizer that it wraps.
 from __future__ import annotations
 
 import copy
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import RunError, describe_error
 from geartrain.common.torch_compat import tree_leaves
 from geartrain.common.torch_compat.optimizer_steps import (
     attributes_without_hooks,
@@ -27,6 +28,9 @@ from geartrain.common.torch_compat.optimizer_steps import (
 from geartrain.common.units import format_size
 from geartrain.core.gradients.backward import match_parameter_strides, optimizer_parameters
 from geartrain.core.optim.shardability import is_optimizer_shardable
+from geartrain.core.task.rng import fork_rng
+
+logger = logging.getLogger(__name__)
 
 GroupOptions = list[dict[str, Any]]
 """The numeric options of each parameter group, such as "lr" and "betas"."""
@@ -51,6 +55,17 @@ def step_provisionally(optimizer: Optimizer, model: nn.Module, parameters: Colle
     scratch = _copy_optimizer(optimizer, parameters, memo)
     match_parameter_strides(scratch)
     step_without_hooks(scratch)
+
+
+def passes_provisional_step(optimizer: Optimizer, model: nn.Module) -> bool:
+    """Return whether `try_provisional_step` succeeds, and log the reason if it does not."""
+    try:
+        with fork_rng():
+            try_provisional_step(optimizer, model)
+    except Exception as error:  # the optimizer is a black box
+        logger.info("The job will not look ahead, because a provisional step has failed: %s", describe_error(error))
+        return False
+    return True
 
 
 @torch.no_grad()

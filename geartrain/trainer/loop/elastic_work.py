@@ -21,6 +21,7 @@ from geartrain.common.sharing import AuditReport, Division, Sharing
 from geartrain.core.context import Context
 from geartrain.core.elastic import Assignment, LoopSetup, NodeCapacity, Work
 from geartrain.core.membership import RepeatStep
+from geartrain.core.optim.provisional_step import passes_provisional_step
 from geartrain.core.task.batch import Batches
 from geartrain.core.task.definition import data_sources
 from geartrain.core.task.dry_run import is_batch_norm
@@ -156,6 +157,7 @@ class ElasticWorkSource(WorkSource):
             min_share=splitter.min_share,
             max_microbatch=splitter.limit,
             needs_share=has_statistics and config.is_main,  # its statistics are those of the final model
+            can_look_ahead=False,  # until `_try_look_ahead`
             prefetch_steps=batches.prefetch_steps,
             local_samples=batches.local_samples,
             data_id=data_id,
@@ -174,6 +176,7 @@ class ElasticWorkSource(WorkSource):
         self._audit_report: tuple[int, AuditReport] | None = None  # with its step
         self._loss_forms = LossForms()
         self._error: Exception | None = None
+        self._num_tried_states: int | None = None  # of the optimizer, in the last provisional step
         worker.on_gradients = self._report_gradients
         worker.is_step_void = lambda: self._state.is_void
 
@@ -441,7 +444,17 @@ class ElasticWorkSource(WorkSource):
             if self._audit is not None:
                 self._audit.review(self._record)
         self._audit_report = None
+        self._try_look_ahead()
         super().commit(work)
+
+    def _try_look_ahead(self) -> None:
+        """Do so beside another node, and again if the optimizer's state has grown, as after float16's first steps."""
+        optimizer = self._worker.optimizer_step.optimizer
+        may_look_ahead = self._ctx.adapter is not None and isinstance(self._worker, TaskWorker)
+        if may_look_ahead and len(self._record.members) > 1 and self._num_tried_states != len(optimizer.state):
+            with self._node.busy():
+                self._state.can_look_ahead = passes_provisional_step(optimizer, self._worker.model)
+            self._num_tried_states = len(optimizer.state)
 
     def job_metrics(self, metrics: StepMetrics) -> StepMetrics:
         history = self.job_history

@@ -31,6 +31,7 @@ class TaskLoopState(Loop):
         history: The job's losses and events.
         share: This node's part of the open step, if others would have to make up for it; see `Report`.
         is_void: Whether the members must repeat that step.
+        can_look_ahead: See `Member`.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class TaskLoopState(Loop):
         self.history = JobHistory()
         self.share: SharePiece | None = None
         self.is_void = False
+        self.can_look_ahead = False
 
     def tensors(self) -> dict[str, Tensor]:
         state = self._worker.model_state_dict()
@@ -94,6 +96,7 @@ class TaskLoopState(Loop):
             has_overflow=self._worker.has_overflow(),
             share=self.share,
             can_repeat=True,
+            can_look_ahead=self.can_look_ahead,
             owes_samples=self._lost.has_untaken,
         )
 
