@@ -177,10 +177,8 @@ def attach(
             workers = Workers(ctx, replica_size=ctx.num_workers // strategy_ctx.num_workers)
             driver = _create_driver(strategy, Progress(dispatcher, workers))
             cleanup.callback(driver.close)
-            if _may_fall_back(strategy, ctx) and strategy.supports_elastic and not step_hooks.owns_step:
-                from geartrain.attach.fallback import Fallback
-
-                dispatcher.shield = Fallback(driver)
+            if _may_fall_back(strategy) and strategy.supports_elastic and not step_hooks.owns_step:
+                _add_fallback(driver)
             _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
             job = AttachedJob(driver, scaler, cleanup.pop_all())
             cleanup.callback(job.close)
@@ -188,7 +186,7 @@ def attach(
             cleanup.pop_all()
         return job
 
-    if ctx.elastic is None or not _may_fall_back(strategy, ctx):
+    if ctx.elastic is None or ctx.num_workers > 1 or not _may_fall_back(strategy):
         return create_job(ctx)
     from geartrain.attach.alone import continue_alone
 
@@ -218,10 +216,23 @@ def attach_alone(model: nn.Module, optimizers: Sequence[Optimizer], strategy: St
     return AttachedJob(driver, None, cleanup)
 
 
-def _may_fall_back(strategy: Strategy, ctx: Context) -> bool:
-    """Several workers could not agree on that in the middle of a step. `--strategy` is an explicit request."""
+def _add_fallback(driver: StepDriver) -> None:
+    ctx = driver.ctx
+    dispatcher = driver.dispatcher
+    if ctx.num_workers == 1:
+        from geartrain.attach.fallback import Fallback
+
+        dispatcher.shield = Fallback(driver)
+    elif ctx.elastic is not None and dispatcher.step_hooks.has_one_model and not is_sharded(driver.progress.model):
+        from geartrain.attach.workers_fallback import WorkersFallback
+
+        dispatcher.shield = WorkersFallback(driver)
+
+
+def _may_fall_back(strategy: Strategy) -> bool:
+    """`--strategy` is an explicit request."""
     is_refused_request = replace_auto(None) is not None and not strategy.supports_elastic
-    return may_train_alone() and ctx.num_workers == 1 and thread_rank_context() is None and not is_refused_request
+    return may_train_alone() and thread_rank_context() is None and not is_refused_request
 
 
 def resolve_strategy(strategy: object) -> Strategy:

@@ -370,6 +370,8 @@ class HookDispatcher:
         self.phase = Phase.SYNCING_IN_CLOSURE if self.is_updating else Phase.SYNCING
         with self.stopwatch.paused(), self.scaling.strategy_gradients():
             self.step_hooks.after_backward()
+        if self.look_ahead is not None:
+            self.look_ahead.hooks.gradient_scale = self.scaling.loop_scale()
         self.phase = Phase.UPDATING if self.is_updating else Phase.SYNCED
 
         if not self.step_hooks.owns_step:  # a step hook would be too early for the gradients of a closure
@@ -378,7 +380,7 @@ class HookDispatcher:
         if self.look_ahead is not None:
             # What counts is the mean in `.grad`, and not whether this step's gradients have overflowed.
             self.scaling.set_overflow(self.look_ahead.skips_update)
-            self.look_ahead.after_sync(self.scaling.loop_scale())
+            self.look_ahead.after_sync()
         self.guard.after_sync()
 
     def _recompute_gradients(self) -> None:
@@ -397,13 +399,13 @@ class HookDispatcher:
 
     def clipping(self, call: ClipCall) -> AbstractContextManager[None]:
         """Return the context in which the loop clips gradients."""
-        if self.shield.is_down or self.is_solo:
+        if self.is_solo:
             return nullcontext()
-        if call.limit < math.inf:  # otherwise it only measures the norm
+        if call.limit < math.inf and not self.shield.is_down:  # otherwise it only measures the norm
             with self.shield:
                 for observer in self._observers:
                     observer.on_clip(str(call))
-        return nullcontext() if self.look_ahead is None or self.shield.is_down else self.look_ahead.clipping(call)
+        return nullcontext() if self.look_ahead is None or self.shield.is_void else self.look_ahead.clipping(call)
 
     @property
     def scaler_view(self) -> Optimizer | None:
@@ -416,7 +418,7 @@ class HookDispatcher:
     def unscaling(self, optimizer: Optimizer) -> AbstractContextManager[None]:
         """Return the context in which a scaler unscales the gradients."""
         self._prepare_for_scaler(optimizer)
-        return nullcontext() if self.look_ahead is None or self.shield.is_down else self.look_ahead.unscaling()
+        return nullcontext() if self.look_ahead is None or self.shield.is_void else self.look_ahead.unscaling()
 
     def _prepare_for_scaler(self, optimizer: Optimizer) -> None:
         if not self.shield.is_down:
@@ -643,8 +645,10 @@ class HookDispatcher:
 
     # --- once the shield is down ---
 
-    def begin_own_update(self) -> None:
+    def begin_own_update(self, optimizer: Optimizer) -> None:
         """Follow an update in which the strategy has no part."""
+        if self.look_ahead is not None:
+            self.look_ahead.use_due_mean(optimizer)
         self.phase = Phase.UPDATING
 
     def end_own_update(self, optimizer: Optimizer) -> None:
@@ -658,6 +662,12 @@ class HookDispatcher:
         self._observers.clear()
         self.parameter_watch = None
         self._close_strategy()
+
+    def forget_step(self, *, is_synced: bool) -> None:
+        """Prepare for a new strategy, with whether the loop has final gradients that it has yet to apply."""
+        self._num_step_syncs = int(is_synced)
+        self._stepped_optimizers.clear()
+        self.scaling.set_overflow(False)
 
     def _close_strategy(self) -> None:
         self.backward.remove()

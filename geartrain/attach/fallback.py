@@ -5,12 +5,14 @@
 
 A step whose gradients cover only this node's share, or come from provisional weights, is void: its update is left out,
 and it is computed again on the whole batch. If neither that nor keeping it gives the right model, the error is raised.
+With look-ahead, the loop's update is that of the previous step. If it is left out, `settle` applies that step's mean.
 """
 
 from __future__ import annotations
 
 import enum
 import gc
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
@@ -24,8 +26,10 @@ from geartrain.attach.dispatcher import Phase
 from geartrain.attach.progress import OpenStep
 from geartrain.attach.shield import Shield
 from geartrain.attach.steps import StepDriver
-from geartrain.common.errors import RunError
+from geartrain.common.errors import RunError, describe_error
 from geartrain.core.gradients.backward import optimizer_parameters
+
+logger = logging.getLogger(__name__)
 
 
 class _Fate(enum.Enum):
@@ -54,6 +58,7 @@ class Fallback(Shield):
         self._model = driver.progress.model
         self._fate: _Fate | None = None  # from the error until `settle`
         self._updated_step: OpenStep | None = None
+        self._updated_optimizer: Optimizer | None = None  # the last one
         self._refusal: Exception | None = None
 
     def check(self) -> None:
@@ -86,15 +91,24 @@ class Fallback(Shield):
             self._go_down(error, _Fate.VOID)
 
     def _go_down(self, error: Exception, fate: _Fate) -> None:
-        say_why_alone(error, self._progress.step)
         self.is_down = True
         self._error = error
         self._set_fate(fate)
+        self._announce(is_void=fate is _Fate.VOID)
+
+    def _announce(self, *, is_void: bool) -> None:
+        say_why_alone(self._error, self._progress.step)
 
     @property
     def _has_updated(self) -> bool:
         step = self._progress.open_step
         return step is not None and (self._updated_step is step or self._dispatcher.has_stepped)
+
+    @property
+    def _holds_earlier_mean(self) -> bool:
+        """Whether the loop is between a look-ahead exchange and the end of its update."""
+        look_ahead = self._dispatcher.look_ahead
+        return look_ahead is not None and look_ahead.hooks.due is not look_ahead.hooks.current
 
     def _judge(self) -> _Fate | None:
         """Return None if the job cannot continue with the right model."""
@@ -114,14 +128,13 @@ class Fallback(Shield):
         step = self._progress.open_step
         hooks = None if dispatcher.look_ahead is None else dispatcher.look_ahead.hooks
         is_provisional = hooks is not None and hooks.has_pending_mean
-        # The loop holds the mean of the previous step, or we may have been applying one.
-        if hooks is not None and (hooks.due is not hooks.current or (is_provisional and step is None)):
+        if hooks is not None and (hooks.is_half_updated or (step is None and self._holds_earlier_mean)):
             return None
         if step is None:
             return _Fate.WHOLE
-        is_only_node = node.record is not None and len(node.record.members) == 1
+        is_only_worker = node.record is not None and len(node.record.members) == self._driver.ctx.num_workers == 1
         is_unscaled = dispatcher.is_syncing and dispatcher.scaling.unscales_gradients
-        has_whole_batch = is_only_node and step.share.stop - step.share.start == step.share.batch
+        has_whole_batch = is_only_worker and step.share.stop - step.share.start == step.share.batch
         if has_whole_batch and not (is_provisional or is_unscaled):
             return _Fate.WHOLE
         if self._has_updated:
@@ -130,7 +143,8 @@ class Fallback(Shield):
 
     def _are_gradients_final(self) -> bool:
         dispatcher = self._dispatcher
-        if dispatcher.phase is not Phase.SYNCED or not dispatcher.has_synced or dispatcher.scaling.has_overflow:
+        is_synced = dispatcher.phase in (Phase.SYNCED, Phase.UPDATING) and dispatcher.has_synced
+        if not is_synced or dispatcher.scaling.has_overflow:
             return False
         trained = set(dispatcher.parameters)
         return all(parameter.grad is None or parameter in trained for parameter in self._parameters())
@@ -141,18 +155,28 @@ class Fallback(Shield):
 
     def _set_fate(self, fate: _Fate) -> None:
         self._fate = fate
+        look_ahead = self._dispatcher.look_ahead
         if fate is _Fate.VOID:
             self._progress.hold_attached_state()
+            if look_ahead is not None:
+                look_ahead.take_back_step()
             return
+        self._complete_update()
         for parameter in self._dispatcher.parameters:
             if not parameter.requires_grad:  # the exchange has given it zeros, with which its weight would decay
                 parameter.grad = None
+
+    def _complete_update(self) -> None:
+        """Look-ahead needs the options of an update, before a scheduler changes them."""
+        look_ahead = self._dispatcher.look_ahead
+        if look_ahead is not None and self._has_updated and self._updated_optimizer in self._dispatcher.optimizers:
+            look_ahead.complete_update(self._updated_optimizer)
 
     # --- until `settle` ---
 
     def on_gradient(self) -> None:
         if self._fate is _Fate.EXCHANGED:
-            if self._has_updated:
+            if self._has_updated or self._holds_earlier_mean:
                 raise self._error
             self._set_fate(_Fate.VOID)
 
@@ -172,13 +196,15 @@ class Fallback(Shield):
         if self._fate is _Fate.VOID:
             optimizer.zero_grad(set_to_none=True)
         elif self.is_down and optimizer in self._dispatcher.optimizers:
-            self._dispatcher.begin_own_update()
+            self._dispatcher.begin_own_update(optimizer)
 
     def after_update(self, optimizer: Optimizer) -> None:
         if self._fate is _Fate.VOID:
             return
         self._updated_step = self._progress.open_step
+        self._updated_optimizer = optimizer
         if self.is_down:
+            self._complete_update()
             self._dispatcher.end_own_update(optimizer)
             if self._progress.open_step is None:  # the loop never asks the job for a step
                 self.settle()
@@ -188,24 +214,41 @@ class Fallback(Shield):
     def settle(self, *, can_repeat: bool = True) -> bool:
         if self._fate is None:
             return False
+        if self._holds_earlier_mean and not self._has_updated:  # the two means must be applied in their order
+            self._set_fate(_Fate.VOID)
         is_void = self._fate is _Fate.VOID
         if is_void and not can_repeat:
             raise self._error
-        progress = self._progress
         if is_void:
             self._undo_step()
         elif self._has_updated:
             self._dispatcher.end_own_update(self._dispatcher.optimizers[-1])
-        # First, since the other nodes have a part in it.
-        self._dispatcher.apply_last_mean()
         self._fate = None
-        release_other_machines()
-        self._driver.continue_alone()
-        if is_void and progress.open_step is not None:
-            progress.open_step.share = progress.whole_batch()
+        self._leave(is_void=is_void)
+        if is_void:
+            self._driver.renew_share()
         del self._error  # its frames hold the buffers
         gc.collect()
         return is_void
+
+    def _leave(self, *, is_void: bool) -> None:
+        self._apply_last_mean()  # first, since the other nodes have a part in it
+        release_other_machines()
+        self._driver.continue_alone()
+
+    def _apply_last_mean(self) -> None:
+        look_ahead = self._dispatcher.look_ahead
+        if look_ahead is None:
+            return
+        try:
+            look_ahead.hooks.after_step()
+            if self._driver.ctx.num_workers > 1:
+                look_ahead.hooks.stop_alone()
+            look_ahead.apply_last_mean()
+        except Exception as error:  # the first error may have been in this very exchange
+            if look_ahead.hooks.is_half_updated:
+                raise
+            logger.warning("The batch of step %d is lost (%s)", self._progress.step, describe_error(error))
 
     def _undo_step(self) -> None:
         for parameter in self._parameters():

@@ -147,16 +147,15 @@ class LookAheadLoop:
                 "loop over job.shard(loader) or job.steps(count)",
             )
 
-    def after_sync(self, gradient_scale: float) -> None:
-        """Call when the loop's gradients are final, with the loss scale in them."""
+    def after_sync(self) -> None:
+        """Call when the loop's gradients are final, and the hooks know their `gradient_scale`."""
         assert self.hooks.current is not None, "backward has ended"
         self._computed_here = self.hooks.current
-        self.hooks.gradient_scale = gradient_scale
         if self.hooks.in_flight is not None and not self.skips_update:
             self._remember_gradients(self.hooks.optimizers)
             self._earlier_mean = [parameter.grad for parameter in self.hooks.parameters]
             self._earlier_norms = list(self._gradient_norms.values())
-            self._earlier_scale = gradient_scale
+            self._earlier_scale = self.hooks.gradient_scale
 
     @property
     def skips_update(self) -> bool:
@@ -270,9 +269,14 @@ class LookAheadLoop:
         return run_closure_and_prepare
 
     def _prepare_update(self, optimizer: Optimizer) -> None:
+        if self.hooks.current is not None:
+            self._check_gradients([optimizer])
+        self.use_due_mean(optimizer)
+
+    def use_due_mean(self, optimizer: Optimizer) -> None:
+        """Let the optimizer's coming step be the one to which the mean in `.grad` belongs."""
         if self.hooks.current is None:  # a step before the first backward pass
             return
-        self._check_gradients([optimizer])
         due = self.hooks.due
         if due is None:
             optimizer.zero_grad(set_to_none=True)
@@ -288,6 +292,17 @@ class LookAheadLoop:
         self._gradient_norms.pop(optimizer, None)
         if self.hooks.current is not None:
             self.hooks.current.options[self.hooks.optimizers.index(optimizer)] = group_options(optimizer)
+
+    def take_back_step(self) -> None:
+        """See `LookAheadHooks`."""
+        self._options.close()
+        self.hooks.take_back_step()
+
+    def complete_update(self, optimizer: Optimizer) -> None:
+        """Call `after_optimizer_step`, unless that has happened before an error."""
+        step = self.hooks.current
+        if step is not None and not step.options[self.hooks.optimizers.index(optimizer)]:
+            self.after_optimizer_step(optimizer)
 
     def end_step_without_update(self) -> None:
         """Call instead of `StepHooks.after_step` if the loop has looked at its gradients, and has not stepped.

@@ -339,6 +339,13 @@ class StepDriver:
         self.provider.leave()
         self.provider = FixedSteps(self.progress)
         self.dispatcher.drop_strategy()
+        if self.division is not None:
+            self.division.restart()
+
+    def renew_share(self) -> None:
+        """Give the open step the share with which it is repeated after `continue_alone`."""
+        if self.progress.open_step is not None:
+            self.progress.open_step.share = self._next_share() or self.progress.whole_batch()
 
     def assign(self, step: OpenStep, work: StepWork) -> None:
         """Weight this worker by its micro-batches of the open step."""

@@ -391,6 +391,17 @@ class ElasticNode(ABC):
         """
 
     @abstractmethod
+    def interrupt_workers(self, reason: str, *, aborts_round: bool) -> None:
+        """Make this node's other workers raise where they next wait for this one. Call once, on any workers.
+
+        Only `meet_workers` and `close` may follow. A delayed round is from before the error, and is never aborted.
+        """
+
+    @abstractmethod
+    def meet_workers(self, value: Any) -> list[Any] | None:
+        """After that, return the JSON value of each worker, or None if one has died or does not come in time."""
+
+    @abstractmethod
     def finish(self, finish_strategy: Callable[[], None], *, averages_buffers: bool = True) -> None:
         """Load the job's final model. On the main node, this ends the job for all.
 

@@ -81,6 +81,10 @@ class NodeMonitor:
         exchange.group.abort(reason)
         self._workers.report_abort(exchange.name)
 
+    def are_workers_alive(self) -> bool:
+        """See `WorkerHeartbeats.are_all_alive`."""
+        return self._workers.are_all_alive()
+
     def close(self) -> None:
         self._closed.set()
         self._thread.join()

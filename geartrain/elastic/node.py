@@ -520,6 +520,15 @@ class Node(ElasticNode):
             failure = None
         request.make(failure)
 
+    def interrupt_workers(self, reason: str, *, aborts_round: bool) -> None:
+        self._workers.interrupt(reason)
+        if aborts_round and not self._rounds.is_delayed:
+            self._session.leave_request.make(reason)
+
+    def meet_workers(self, value: Any) -> list[Any] | None:
+        with self.busy():
+            return self._workers.meet(value, self._session.monitor.are_workers_alive)
+
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def finish(self, finish_strategy: Callable[[], None], *, averages_buffers: bool = True) -> None:

@@ -8,13 +8,14 @@ import math
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from geartrain.common.errors import RunError
 from geartrain.common.job_record import ReplicaSummary, Report
 from geartrain.common.torch_compat import ForwardingGroup
 from geartrain.core.context import Context
@@ -22,6 +23,9 @@ from geartrain.elastic.presence import Activity
 
 _BEAT_SECONDS = 0.2
 _SILENCE_SECONDS = 2.0  # it adds to the time until other nodes give this one up; chosen
+_MEETING_SECONDS = 120.0  # the other workers must first finish their passes; chosen
+_INTERRUPTED = 2**62  # in place of a length
+_INTERRUPTION_KEY = "geartrain/interruption"
 
 
 class NodeWorkers:
@@ -29,20 +33,56 @@ class NodeWorkers:
 
     def __init__(self, ctx: Context) -> None:
         self.rank = ctx.rank
+        self._ctx = ctx
         self._size = ctx.num_workers
+        self._interruption: str | None = None
         self._group = ctx.group(range(self._size), gloo=True) if self._size > 1 else None
 
     def share(self, value: Any) -> list[Any]:
-        """Return the value of each worker."""
+        """Return the value of each worker. Raises `RunError` once any has called `interrupt`."""
         if self._group is None:
             return [value]
+        if self._interruption is not None:
+            raise RunError("{}", self._interruption)
         text = bytearray(json.dumps(value).encode())
         longest = torch.tensor([len(text)], device="cpu")
         dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._group)
+        if longest == _INTERRUPTED:
+            self._interruption = _shared_store(self._ctx).get(_INTERRUPTION_KEY).decode()
+            raise RunError("{}", self._interruption)
         sent = torch.frombuffer(text.ljust(int(longest)), dtype=torch.uint8)
         gathered = [torch.empty_like(sent) for _ in range(self._size)]
         dist.all_gather(gathered, sent, group=self._group)
         return [json.loads(received.numpy().tobytes()) for received in gathered]
+
+    def interrupt(self, reason: str) -> None:
+        """Answer the other workers' next `share`, without waiting for it."""
+        if self._interruption is not None:
+            return
+        self._interruption = f"worker {self.rank} has failed ({reason})"
+        with suppress(RuntimeError):  # another worker has died, which `meet` finds out
+            _shared_store(self._ctx).set(_INTERRUPTION_KEY, self._interruption)
+            signal = torch.tensor([_INTERRUPTED], device="cpu")
+            dist.all_reduce(signal, dist.ReduceOp.MAX, group=self._group, async_op=True)
+
+    def meet(self, value: Any, are_all_alive: Callable[[], bool]) -> list[Any] | None:
+        """See `ElasticNode.meet_workers`. Unlike a collective, this can give up."""
+        keys = [f"{_INTERRUPTION_KEY}/{rank}" for rank in range(self._size)]
+        deadline = time.monotonic() + _MEETING_SECONDS
+        with suppress(RuntimeError):  # the store dies with the first worker
+            store = _shared_store(self._ctx)
+            store.set(keys[self.rank], json.dumps(value))
+            while not store.check(keys):
+                if time.monotonic() > deadline or not are_all_alive():
+                    return None
+                time.sleep(_BEAT_SECONDS)
+            return [json.loads(text) for text in store.multi_get(keys)]
+        return None
+
+
+def _shared_store(ctx: Context) -> Any:
+    group = ctx.workers.inner if isinstance(ctx.workers, ForwardingGroup) else ctx.workers
+    return group.get_group_store()
 
 
 def merge_reports(reports: Sequence[Report], shards: Sequence[int]) -> Report:
@@ -123,9 +163,7 @@ class WorkerHeartbeats:
         self._closed = threading.Event()
         self._thread = None
         if ctx.num_workers > 1:
-            group = ctx.workers.inner if isinstance(ctx.workers, ForwardingGroup) else ctx.workers
-            shared: Any = group.get_group_store()
-            store = shared.clone()  # a connection serves one thread at a time
+            store = _shared_store(ctx).clone()  # a connection serves one thread at a time
             self._thread = threading.Thread(target=self._beat, args=(store,), name="worker heartbeats", daemon=True)
             self._thread.start()
 

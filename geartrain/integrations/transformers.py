@@ -277,7 +277,7 @@ class GeartrainTrainer(Trainer):
     def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
         """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
         loader_batch = job.driver.progress.plan.loader_batch
-        num_main_workers = 1  # if it continues alone
+        num_main_workers = job.ctx.num_workers  # if it continues alone
         if job.ctx.elastic is not None and (record := job.ctx.elastic.record) is not None:
             loader_batch = record.spec.loader_batch
             num_main_workers = len(record.main.shards)

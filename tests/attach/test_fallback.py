@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import torch
 from torch.nn.functional import mse_loss
+from torch.nn.utils import vector_to_parameters
 from torch.utils.data import DataLoader
 
 import geartrain as gt
@@ -19,7 +20,7 @@ from geartrain.attach.elastic.device_room import check_room_for_buffers
 from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
 from tests.fake_cuda import memory
 from tests.fake_cuda.processes import with_fake_gpu
-from tests.script_nodes import run_nodes
+from tests.script_nodes import run_nodes, with_two_workers
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -27,11 +28,11 @@ pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
 FAILING_STEP = 6
 
 
-def under_run(script):
+def under_run(script, num_workers=1):
     """Give the main node the environment of `geartrain run`, and let it also return its lines about training alone."""
 
     def run(node):
-        if node.index > 0:  # `join` would stop it
+        if node.index >= num_workers:  # `join` would stop it
             with mock.patch("geartrain.elastic.participant.Participant.poll_step", _until_main_has_ended()):
                 return script(node)
         os.environ.update({END_FILE_VARIABLE: str(Path("ended").absolute()), ALONE_VARIABLE: "1"})
@@ -68,7 +69,8 @@ def failing(target, is_due, error=ZeroDivisionError):
     return mock.patch(target, method)
 
 
-def loop(node=None, *, strategy="ddp", target=None, unfreezes_at=None, has_scaler=False):
+def loop(node=None, *, strategy="ddp", target=None, unfreezes_at=None, has_scaler=False, stale_step=None):
+    """A plain loop computes the gradient of `stale_step` at the weights from before the previous update."""
     model = make_model()
     model[0].requires_grad_(unfreezes_at is None)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
@@ -76,6 +78,7 @@ def loop(node=None, *, strategy="ddp", target=None, unfreezes_at=None, has_scale
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0, enabled=has_scaler)
     job = Unattached()
     step = 0
+    history = []
     is_failing = target is not None and node.index == 0
     with failing(target, lambda: step >= FAILING_STEP) if is_failing else nullcontext():
         if node is not None:
@@ -90,9 +93,15 @@ def loop(node=None, *, strategy="ddp", target=None, unfreezes_at=None, has_scale
                     step = job.step
                     node.on_batch(job, rows)
                 optimizer.zero_grad()
+                history.append(flat_weights(model))
+                is_stale = len(history) - 1 == stale_step
+                if is_stale:
+                    vector_to_parameters(history[-2].clone(), model.parameters())
                 outputs = model(INPUTS[rows])
                 loss = mse_loss(outputs, TARGETS[rows])
                 scaler.scale(loss).backward()
+                if is_stale:
+                    vector_to_parameters(history[-1].clone(), model.parameters())
                 scaler.unscale_(optimizer)
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
                 scaler.step(optimizer)
@@ -274,23 +283,124 @@ def test_an_error_in_an_audit(job_server, tmp_path):
     torch.testing.assert_close(weights, loop())
 
 
-def test_provisional_weights_and_a_pending_mean(job_server, tmp_path):
-    """Only the step before the error has looked ahead, from shared weights, so the result is exact."""
+LOOK_AHEAD = "geartrain.comm.gradients.elastic_look_ahead.ElasticLookAheadHooks"
 
+
+def looking_ahead(*steps):
+    """Let all other steps wait for their mean. A single one looks ahead from shared weights, and so is exact."""
+    from geartrain.attach.look_ahead import LookAheadLoop
+
+    before_sync = LookAheadLoop.before_sync
+
+    def wait_in_other_steps(look_ahead, *, is_last):
+        before_sync(look_ahead, is_last=gt.init().elastic.step not in steps)
+
+    return mock.patch.object(LookAheadLoop, "before_sync", wait_in_other_steps)
+
+
+def without_provisional_steps():
+    """Hold the weights of the last real step, so that a plain loop can imitate the look-ahead."""
+    return mock.patch(f"{LOOK_AHEAD}._take_provisional_step", lambda hooks: None)
+
+
+@pytest.mark.parametrize(
+    ("target", "steps"),
+    [
+        (f"{DISPATCHER}.begin_backward", [FAILING_STEP - 1]),
+        (f"{LOOK_AHEAD}._send", [FAILING_STEP - 1, FAILING_STEP]),
+        pytest.param(f"{DISPATCHER}.prepare_update", [FAILING_STEP], marks=pytest.mark.slow),
+        pytest.param(f"{DISPATCHER}.check_update", [FAILING_STEP], marks=pytest.mark.slow),
+        pytest.param(f"{PROVIDER}.end_step", [FAILING_STEP], marks=pytest.mark.slow),
+    ],
+)
+def test_an_error_with_a_pending_mean(target, steps, job_server, tmp_path):
     def script(node):
-        from geartrain.attach.look_ahead import LookAheadLoop
-
-        before_sync = LookAheadLoop.before_sync
-
-        def wait_except_once(look_ahead, *, is_last):
-            before_sync(look_ahead, is_last=gt.init().elastic.step != FAILING_STEP - 1)
-
-        with mock.patch.object(LookAheadLoop, "before_sync", wait_except_once):
-            return loop(node, strategy="ddp:delay=1", target=f"{DISPATCHER}.begin_backward")
+        with looking_ahead(*steps):
+            return loop(node, strategy="ddp:delay=1", target=target, has_scaler=True)
 
     weights, _, other = run_main(script, job_server, tmp_path)
     assert other.rows
     torch.testing.assert_close(weights, loop())
+
+
+@pytest.mark.parametrize(
+    "target", [f"{DISPATCHER}.prepare_update", pytest.param(f"{DISPATCHER}.check_update", marks=pytest.mark.slow)]
+)
+def test_an_error_while_the_loop_has_the_earlier_mean(target, job_server, tmp_path):
+    def script(node):
+        with looking_ahead(FAILING_STEP - 1, FAILING_STEP), without_provisional_steps():
+            return loop(node, strategy="ddp:delay=1", target=target, has_scaler=True)
+
+    weights, _, other = run_main(script, job_server, tmp_path)
+    assert other.rows
+    torch.testing.assert_close(weights, loop(stale_step=FAILING_STEP))
+
+
+def test_a_step_that_is_taken_back_keeps_the_earlier_mean(job_server, tmp_path):
+    def script(node):
+        target = "geartrain.attach.fallback.Fallback.check"
+        with looking_ahead(FAILING_STEP - 1, FAILING_STEP):
+            if node.index > 0:
+                return loop(node, strategy="ddp:delay=1", has_scaler=True)
+            with (
+                mock.patch("geartrain.attach.fallback.Fallback._are_gradients_final", lambda fallback: False),
+                failing(target, lambda: gt.init().elastic.step == FAILING_STEP and _has_synced()),
+            ):
+                return loop(node, strategy="ddp:delay=1", has_scaler=True)
+
+    weights, _, other = run_main(script, job_server, tmp_path)
+    assert other.rows
+    torch.testing.assert_close(weights, loop())
+
+
+def _has_synced():
+    from geartrain.attach.registry import ATTACHED_LOOPS
+
+    return any(each.has_synced for each in ATTACHED_LOOPS.loops_of_this_thread())
+
+
+def run_two_workers(script, server, folder):
+    """Return the outcomes of the main node's two workers, and of another node."""
+    script = with_two_workers(under_run(script, num_workers=2), first_index=0)
+    return run_nodes(script, server, folder, join_step=1, count=3, may_fail=True, num_main_workers=2)
+
+
+@pytest.mark.parametrize(
+    ("target", "workers", "strategy"),
+    [
+        (f"{DISPATCHER}.on_gradient", [1], "ddp"),
+        (f"{DISPATCHER}.prepare_update", [0], "ddp"),
+        pytest.param(f"{DISPATCHER}.on_gradient", [0, 1], "auto", marks=pytest.mark.slow),
+        pytest.param(f"{DDP}.after_backward", [0], "ddp", marks=pytest.mark.slow),
+        pytest.param(f"{DISPATCHER}.check_update", [1], "ddp", marks=pytest.mark.slow),
+        pytest.param(f"{PROVIDER}.next_share", [1], "ddp", marks=pytest.mark.slow),
+        pytest.param(f"{PROVIDER}.end_step", [0, 1], "ddp", marks=pytest.mark.slow),
+        pytest.param(f"{DISPATCHER}.begin_backward", [1], "ddp:delay=1", marks=pytest.mark.slow),
+    ],
+)
+def test_the_workers_of_a_main_node_go_on_together(target, workers, strategy, job_server, tmp_path):
+    def script(node):
+        def is_due():
+            return node.index in workers and (job := gt.init().elastic) is not None and job.step >= FAILING_STEP
+
+        with failing(target, is_due), looking_ahead(FAILING_STEP - 1):
+            return loop(node, strategy=strategy)
+
+    first, second, other = run_two_workers(script, job_server, tmp_path)
+    assert first.error is None and second.error is None, first.error or second.error
+    [line] = first.result[1] + second.result[1]
+    assert other.rows and "ZeroDivisionError: injected" in line
+    torch.testing.assert_close([first.result[0], second.result[0]], [loop()] * 2)
+
+
+def test_a_worker_does_not_wait_for_one_whose_script_has_failed(job_server, tmp_path):
+    def script(node):
+        with failing("torch.nn.utils.clip_grad_norm_", lambda: node.index == 1 and gt.init().elastic.step == 6):
+            return loop(node)
+
+    launch = with_two_workers(under_run(script, num_workers=2), first_index=0)
+    first, second = run_nodes(launch, job_server, tmp_path, join_step=None, may_fail=True)
+    assert "RuntimeError" in first.error and "injected" in second.error and not (tmp_path / "node-0/ended").exists()
 
 
 def test_without_the_permission_of_run_the_error_stays(job_server, tmp_path):
@@ -311,6 +421,10 @@ def test_without_the_permission_of_run_the_error_stays(job_server, tmp_path):
 def record(node, rows, step):
     if node is not None:
         node.on_batch(mock.Mock(step=step), rows)
+
+
+def num_workers():
+    return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def with_trainer(node, is_due=lambda step: None, **options):
@@ -334,7 +448,7 @@ def with_trainer(node, is_due=lambda step: None, **options):
         report_to=[],
         disable_tqdm=True,
         learning_rate=0.01,
-        per_device_train_batch_size=6,
+        per_device_train_batch_size=6 // num_workers(),
         gradient_accumulation_steps=2,
         **options,
     )
@@ -382,6 +496,7 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
     accumulation = 1 if is_manual else 2
     trainer = lightning.Trainer(
         accelerator="cpu",
+        devices=num_workers(),
         max_epochs=3,
         accumulate_grad_batches=accumulation,
         logger=False,
@@ -389,7 +504,7 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
         **options,
     )
     module = Module()
-    loaders = [DataLoader(range(48), 12 // accumulation, shuffle=True) for _ in range(num_loaders)]
+    loaders = [DataLoader(range(48), 12 // accumulation // num_workers(), shuffle=True) for _ in range(num_loaders)]
     data = loaders[0] if num_loaders == 1 else loaders
     torch.manual_seed(0)
     if node is None:
@@ -421,6 +536,49 @@ def test_a_library_repeats_the_step(train, options, job_server, workdir, tmp_pat
     weights, line, other = run_main(script, job_server, tmp_path)
     assert other.rows and f"from step {FAILING_STEP + 1} on" in line
     torch.testing.assert_close(weights, train(None, **options))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("train", [with_trainer, pytest.param(with_lightning, marks=pytest.mark.slow)])
+def test_a_library_with_two_workers_repeats_the_step(train, job_server, workdir, tmp_path):
+    pytest.importorskip("transformers" if train is with_trainer else "lightning")
+
+    def script(node):
+        def is_due():
+            return node.index == 1 and (job := gt.init().elastic) is not None and job.step >= FAILING_STEP
+
+        os.environ["GEARTRAIN_STRATEGY"] = "ddp"
+        if num_workers() > 1:
+            os.environ.update(TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
+        with failing(f"{DISPATCHER}.on_gradient", is_due):
+            return train(node)
+
+    first, second, other = run_two_workers(script, job_server, tmp_path)
+    assert first.error is None and second.error is None, first.error or second.error
+    weights, [line] = first.result
+    assert other.rows and f"from step {FAILING_STEP + 1} on, because worker 1 has failed" in line
+    torch.testing.assert_close(weights, train(None))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("train", [with_trainer, with_lightning])
+@pytest.mark.parametrize("hook", ["prepare_update", "end_update", "_sync_gradients"])
+def test_a_library_that_looks_ahead(train, hook, job_server, workdir, tmp_path):
+    pytest.importorskip("transformers" if train is with_trainer else "lightning")
+
+    def script(node):
+        steps = [0]
+        os.environ["GEARTRAIN_STRATEGY"] = "ddp:delay=1"
+        with (
+            failing(f"{DISPATCHER}.{hook}", lambda: node.index == 0 and steps[-1] >= FAILING_STEP),
+            looking_ahead(FAILING_STEP - (hook == "_sync_gradients")),
+        ):
+            return train(node, steps.append)
+
+    weights, _, other = run_main(script, job_server, tmp_path)
+    assert other.rows
+    torch.testing.assert_close(weights, train(None))
 
 
 @pytest.mark.filterwarnings("ignore")

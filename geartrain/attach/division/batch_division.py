@@ -37,6 +37,7 @@ from geartrain.common.sharing import Division, Sharing, Weighting
 from geartrain.core.strategy import Strategy
 from geartrain.core.task.sharing import MIN_TESTED_SAMPLES
 from geartrain.core.task.verification.split import NUM_TESTED_BATCHES
+from geartrain.pool.environment import may_train_alone
 
 logger = logging.getLogger(__name__)
 
@@ -126,6 +127,12 @@ class BatchDivision:
             if isinstance(hooks := self._dispatcher.step_hooks, ChoosesStrategy):
                 hooks.ignore_step_time()
         return self.adapt(share)
+
+    def restart(self) -> None:
+        """Test the loss from the next share on, unless that is done. Another node's test no longer applies."""
+        if self._state.stage in (_Stage.INACTIVE, _Stage.TESTING):
+            self._state.stage = _Stage.INACTIVE
+            self._has_started = False
 
     def adapt(self, share: BatchShare) -> BatchShare:
         """Return what takes the place of `share`, as far as that is known now."""
@@ -286,7 +293,8 @@ class BatchDivision:
     def _keep_whole(self, reason: str) -> None:
         plan = self._progress.plan
         has_room = all(self._workers.all_gather((plan.max_microbatch or math.inf) >= (plan.loader_batch or 0)))
-        has_several = plan.unit > 1 or self._ctx.node_role.is_elastic  # an elastic job never stops a script
+        # An elastic job never stops a script, nor does a main node that has left one.
+        has_several = plan.unit > 1 or self._ctx.node_role.is_elastic or may_train_alone()
         if self._state.has_divided or not (has_room and has_several):
             options = (
                 "" if self._num_trainers == 1 and has_room else f", and give job.shard max_share={plan.loader_batch}"

@@ -239,6 +239,11 @@ class ElasticLookAheadHooks(LookAheadHooks):
         if self._exchanges_copies:
             self._exchanged.load_flats(round_.flats)
 
+    def take_back_step(self) -> None:
+        if self._round is not None and self._round.step is self.current:
+            self._round = None
+        super().take_back_step()
+
     @torch.no_grad()
     def stop_alone(self) -> None:
         """`finish_round` needs all workers of the node, so this goes by what the background task has learned."""

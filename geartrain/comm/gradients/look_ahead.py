@@ -118,6 +118,7 @@ class LookAheadHooks(StepHooks):
         gradient_scale: The loss scale in that mean, which a user's loop may have removed since.
         is_blocking: Whether every step waits for its own mean.
         is_updating: Whether these hooks are clipping gradients or stepping an optimizer right now.
+        is_half_updated: Whether an error has interrupted one of their real steps, or the handing over of a mean.
 
     Raises:
         StrategyError: If the loop has `skip_unused`, and the codec does not show unused parameters.
@@ -150,6 +151,7 @@ class LookAheadHooks(StepHooks):
         self.gradient_scale = 1.0
         self.is_blocking = False
         self.is_updating = False
+        self.is_half_updated = False
 
         layouts = bucket_layouts(self.parameters, bucket_size)
         self._layouts, bucket_numel = plan_offloading(layouts, bucket_size, may_offload=may_offload)
@@ -335,12 +337,14 @@ class LookAheadHooks(StepHooks):
         with self._updating_with(buffer, step):
             if not self._prepare_gradients(step):
                 return
+            self.is_half_updated = True
             for optimizer in self.optimizers:
                 if isinstance(self._loop, TaskLoop):
                     step_optimizer(optimizer)
                 else:  # The loop's hooks run once for each of its own steps.
                     match_parameter_strides(optimizer)
                     step_without_hooks(optimizer)
+            self.is_half_updated = False
 
     def expect_pause(self) -> None:
         """See `LooksAhead`."""
@@ -370,12 +374,13 @@ class LookAheadHooks(StepHooks):
 
     def _exchange_gradients(self, weight: float) -> None:
         """Send this step's gradients, and replace them by the mean that is due."""
+        self.gradient_scale = 1.0
         previous = self._in_flight
         unused = [index for index, each in enumerate(self.parameters) if each.grad is None or weight == 0]
-        self.current = self._new_step(unused)
         self._spare.copy_from_gradients()
         self.wait_for_transfers()
         # Start before anything else, so that the link is idle for as short a time as possible.
+        self.current = self._new_step(unused)
         self._exchanged, self._spare = self._spare, self._exchanged
         self._start_exchange(self.current, weight)
 
@@ -384,7 +389,9 @@ class LookAheadHooks(StepHooks):
         else:
             # Without a `previous` step, a user's loop gets the last mean that was applied, or zeros, and its update is
             # left out. That is how its scaler learns of an overflow in a mean that it has not seen.
+            self.is_half_updated = True
             self._spare.swap_with_gradients()
+            self.is_half_updated = False
             self._spare_content = _Spare.OWN_GRADIENTS
             self._in_flight = self.current
             self.due = previous
@@ -444,6 +451,22 @@ class LookAheadHooks(StepHooks):
         for flat in self._exchanged.flats:
             flat.zero_()
         self._in_flight = None
+
+    def take_back_step(self) -> None:
+        """After an error, forget `current` before its update, and keep the mean before it for `apply_last_mean`.
+
+        No further exchange may follow, since that of `current` may still be running.
+        """
+        if self.current is None:
+            return
+        if self._in_flight is self.current:  # the loop has that mean
+            self._spare.copy_from_gradients()
+            scale_tensors_in_place(self._spare.saved_flats(), 1 / self.gradient_scale)
+            self._in_flight = self.due
+        self._exchanged, self._spare = self._spare, self._exchanged
+        self._spare_content = _Spare.NOTHING
+        self.current = None
+        self.due = None
 
     def last_mean_norm(self) -> float:
         """Wait for the mean in flight, and return its norm."""
