@@ -129,7 +129,9 @@ def test_a_task_too_looks_ahead_only_if_all_nodes_pass(failing_node, tmp_path):
             optimizer=create_optimizer,
             coupled_loss=False,
         )
-        result = gt.train(task, steps=20, batch=12, join=os.environ["GEARTRAIN_JOIN"], main=node.index == 0)
+        result = gt.train(
+            task, strategy="auto", steps=20, batch=12, join=os.environ["GEARTRAIN_JOIN"], main=node.index == 0
+        )
         return [change.strategy for change in result.changes]
 
     with start_server(tmp_path / "server", min_nodes=2) as server:
