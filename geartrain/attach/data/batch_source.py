@@ -280,7 +280,9 @@ class BatchSource:
     def _steps_without_draws(self) -> range:
         """PyTorch's usual samplers draw only at the ends of an epoch. Isolating the generators is slow."""
         own = self._sampler
-        is_shuffled = type(own) is RandomSampler and not own.replacement and len(own) == len(own.data_source)
+        seedable = getattr(sys.modules.get("accelerate.data_loader"), "SeedableRandomSampler", RandomSampler)
+        is_random = type(own) in (RandomSampler, seedable)  # the Trainer has the latter
+        is_shuffled = is_random and not own.replacement and len(own) == len(own.data_source)
         is_known = is_shuffled or type(own) in (SequentialSampler, WeightedRandomSampler)
         if self.is_stream or type(self._batch_sampler) is not BatchSampler or not is_known:
             return range(0)
