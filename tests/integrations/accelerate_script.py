@@ -179,7 +179,9 @@ def main(batch, accumulation, steps, rows, style, resume, crash, workers):
         printed.append([epoch_loss.item() / len(loader), epoch_loss.item() / (index + 1), running_loss])
         if decay is not None:
             decay.step()
-        errors = torch.cat([evaluate(accelerator, model, each, inputs) for each in (tests, loader)])
+        # Only the main node evaluates, so only its sampler would count that pass.
+        evaluated = [tests] if "in place" in style or "counts" in style else [tests, loader]
+        errors = torch.cat([evaluate(accelerator, model, each, inputs) for each in evaluated])
         accelerator.log({"error": errors.sum(), "epoch loss": epoch_loss.item() / len(loader)}, step=global_step)
 
     accelerator.wait_for_everyone()
