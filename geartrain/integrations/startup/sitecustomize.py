@@ -127,7 +127,7 @@ def _watch_backward(autograd: Any) -> None:
     @functools.wraps(original)
     def backward(tensors: Any, *args: Any, **options: Any) -> Any:
         nonlocal is_watching
-        if is_watching:
+        if is_watching and not sys.modules["torch"].compiler.is_compiling():  # which would trace the check
             is_watching = False
             with contextlib.suppress(Exception):  # the script may not train at all, and so must not fail here
                 is_watching = importlib.import_module(f"{_HANDLERS}.plain_loops").check_backward(tensors)
