@@ -226,8 +226,8 @@ BENCHMARKS = (
     Benchmark(
         "pool-chaos",
         "faults.pool_chaos:survival",
-        12,
-        "44 random faults of a user's loop under `geartrain run`",
+        15,
+        "55 random faults of a user's loop under `geartrain run`",
         timed=True,
         needs=f"{NAMESPACES}, nftables and nats-server",
     ),

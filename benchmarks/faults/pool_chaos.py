@@ -44,7 +44,7 @@ NODE_FAULTS = ("kill", "kill of the machine", "SIGTERM", "exception", "freeze", 
 
 MAIN_FAULTS = ("lost server", "freeze of the main node", "SIGTERM to the main node", "kill of the main node")
 KINDS = (*NODE_FAULTS, *MAIN_FAULTS)
-DEFAULT_FAULTS = 4 * len(KINDS)
+DEFAULT_FAULTS = 5 * len(KINDS)
 
 LINK_MBIT = 50
 """Four-bit gradients then take less time than a step, and exact ones more."""
@@ -271,7 +271,8 @@ def summarize(outcomes: Sequence[JobOutcome]) -> Outputs:
     yield (
         f"{sum(not outcome.problems() for outcome in outcomes)} of {len(outcomes)} jobs passed, with {len(pauses)} "
         f"faults in all. Of {sum(len(outcome.counts) for outcome in outcomes):,} samples, "
-        f"{sum(outcome.missing for outcome in outcomes)} were never trained, and the jobs reported "
+        f"{sum(count != 1 for outcome in outcomes for count in outcome.counts)} were not trained exactly once in "
+        "their epoch, and the jobs reported "
         f"{sum(outcome.reported for outcome in outcomes)} as dropped. Each pair is the median and the maximum."
     )
     yield Header("fault", "faults", "seconds paused")

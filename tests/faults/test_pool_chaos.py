@@ -1,4 +1,4 @@
-"""Random faults under look-ahead, through `geartrain run` and `join`: three in CI, and 44 in `make soak`."""
+"""Random faults under look-ahead, through `geartrain run` and `join`: three in CI, and 55 in `make soak`."""
 
 import pytest
 
