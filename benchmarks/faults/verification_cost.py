@@ -34,6 +34,9 @@ def _train(node: ScriptNode, num_epochs: int, steps_per_epoch: int, has_tests: b
     steps = []
     with gt.attach(model, optimizer, strategy="ddp", checkpoint_every=0) as job:
         loader = job.shard(DataLoader(torch.randn(BATCH * steps_per_epoch, 8), BATCH, shuffle=True))  # type: ignore[arg-type,var-annotated]
+        Path("ready").touch()
+        while len(list(Path("..").glob("*/ready"))) < 2:  # starting a process is no part of the tests
+            time.sleep(0.005)
         last = time.perf_counter()
         was_audit = False
         for _ in job.epochs(num_epochs):
@@ -49,10 +52,13 @@ def _train(node: ScriptNode, num_epochs: int, steps_per_epoch: int, has_tests: b
     return steps
 
 
-def _measure(quick: bool, has_tests: bool) -> tuple[int, float, float]:
+def _measure(quick: bool, min_nodes: int, has_tests: bool) -> tuple[int, float, float]:
     """Return the number of unusual steps, by how much they exceed the median step, and that median."""
     script = partial(_train, num_epochs=1 if quick else 5, steps_per_epoch=6 if quick else STEPS_PER_EPOCH)
-    with tempfile.TemporaryDirectory() as folder, serve("127.0.0.1:0", Path(folder, "server"), min_nodes=2) as server:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        serve("127.0.0.1:0", Path(folder, "server"), min_nodes=min_nodes) as server,
+    ):
         main, _ = run_nodes(partial(script, has_tests=has_tests), server, Path(folder), join_step=None)
     median = statistics.median(seconds for seconds, _ in main.result)
     unusual = [seconds for index, (seconds, is_usual) in enumerate(main.result) if index == 0 or not is_usual]
@@ -60,9 +66,12 @@ def _measure(quick: bool, has_tests: bool) -> tuple[int, float, float]:
 
 
 def added_time(quick: bool) -> Outputs:
-    _, start, _ = _measure(quick, has_tests=False)
-    count, excess, median = _measure(quick, has_tests=True)
     num_steps = 6 if quick else 5 * STEPS_PER_EPOCH
-    yield Header("steps", "median step", "steps with tests", "added time", "of the job")
-    added = excess - start
-    yield num_steps, f"{1000 * median:.0f} ms", count, f"{added:.1f} s", f"{100 * added / (num_steps * median):.1f} %"
+    yield Header(
+        "during the first test, the main node", "median step", "steps not shared as usual", "added time", "of the job"
+    )
+    for min_nodes, name in [(1, "trains alone (the default)"), (2, "waits (`--min-nodes 2`)")][quick:]:
+        _, start, _ = _measure(quick, min_nodes, has_tests=False)
+        count, excess, median = _measure(quick, min_nodes, has_tests=True)
+        added = excess - start
+        yield name, f"{1000 * median:.0f} ms", count, f"{added:.1f} s", f"{100 * added / (num_steps * median):.1f} %"

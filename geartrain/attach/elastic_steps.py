@@ -34,6 +34,7 @@ from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Assignment
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
+from geartrain.core.task.moved_state import MovedState
 from geartrain.elastic.record_shares import may_divide_microbatches, min_divided_share, would_gain_without_counting
 
 logger = logging.getLogger(__name__)
@@ -77,6 +78,8 @@ class ElasticSteps:
         self._saved_node_state: dict[str, Any] = {}
         self._whole_step = progress.whole_batch()  # the open step as one share, divided as the members' shares are
         self._last_share = self._whole_step
+        self._moved_state = MovedState(progress.model)
+        self._remembered_step: OpenStep | None = None
         self._has_begun = False
         self._has_joined = False
         self._has_reported_shortfall = False
@@ -108,7 +111,15 @@ class ElasticSteps:
 
     def around_passes(self) -> AbstractContextManager[None]:
         """Return the context for forward and backward passes, which may end them early if memory runs out."""
+        # A library repeats only the passes of a void step, and not the hooks before them.
+        if self._progress.plan.is_under_library and self._remembered_step is not self._progress.open_step:
+            self._remembered_step = self._progress.open_step
+            self._remember_moved_state()
         return (self._smaller_passes or self._dispatcher.shield).around_passes()
+
+    def _remember_moved_state(self) -> None:
+        record = self._node.record
+        self._moved_state.remember(() if record is None or self._node.is_solo else record.sharing.moved_tensors)
 
     # --- before the first step ---
 
@@ -164,6 +175,8 @@ class ElasticSteps:
         if self._dispatcher.is_solo and not (self._node.is_solo or progress.plan.is_under_library):
             check_room_for_buffers(self._dispatcher.parameters)
         self._dispatcher.set_solo(self._node.is_solo)
+        if not progress.plan.is_under_library:
+            self._remember_moved_state()
         self._last_share = self._share_of_new_step(assignment)
         return self._last_share
 
@@ -204,6 +217,7 @@ class ElasticSteps:
 
         def renew_share() -> bool:
             self._dispatcher.discard_step()
+            self._moved_state.restore()
             step.share = self._take(self._node.repeat_step())
             step.work = StepWork()
             return True
@@ -219,13 +233,16 @@ class ElasticSteps:
 
     def make_up_lost_shares(self, load: Callable[[PastShare], tuple[StepWork, Any]]) -> Iterator[Any]:
         for item in self._loop.owed.compute(load):
+            self._remember_moved_state()
             yield item
+            self._moved_state.restore()
             self._dispatcher.restart_timer()
 
     def _share(self, record: JobRecord, positions: range, *, is_whole: bool) -> BatchShare:
         whole = self._progress.whole_batch(self.total_local_samples)
-        if record.sharing.writes_in_each_pass and len(record.main.shards) == 1:  # a library's workers divide the passes
-            whole = replace(whole, has_all_passes=True)
+        if record.sharing.writes_in_each_pass:
+            batches_per_pass = len(record.main.shards) if self._progress.plan.is_under_library else 1
+            whole = replace(whole, has_all_passes=True, batches_per_pass=batches_per_pass)
         # Without a share, the loop still needs a batch, and a whole one may hold up the job on a slow node.
         if is_whole and (positions or not may_divide_microbatches(record)):
             return replace(whole, start=positions.start, stop=positions.stop, is_whole=True)

@@ -41,6 +41,7 @@ class LoadedStep:
             and a user's loop divides them as it does alone.
         microbatches: For each, its samples and its fraction of the job's loss.
         is_whole: Whether those are whole batches of the loader.
+        job_samples: Those of the whole step.
         num_job_samples, num_job_batches: The size of the whole step, on all workers.
         accumulated_fraction: Less than 1 if the epoch ends before the step has its usual number of global batches.
     """
@@ -52,6 +53,7 @@ class LoadedStep:
     factors: list[float]
     microbatches: list[Microbatch]
     is_whole: bool
+    job_samples: StepSamples
     num_job_samples: int
     num_job_batches: int
     accumulated_fraction: float
@@ -356,6 +358,7 @@ class ShardedLoader:
             factors=factors,
             microbatches=microbatches,
             is_whole=work.is_whole,
+            job_samples=samples,
             num_job_samples=work.num_job_samples,
             num_job_batches=len(samples.batches),
             accumulated_fraction=1.0 if self._is_local else len(samples.batches) / self._source.batches_per_step,

@@ -287,7 +287,8 @@ class StepDriver:
         if not self.has_started:
             self._start()
             self.has_started = True
-        if self.is_first_test_due:  # a step that only holds its trials
+        if self.provider.verifier is not None and self.is_first_test_due:  # a step that only holds its trials
+            self.provider.verifier.introduce_node()  # where the main node does, before an epoch changes any options
             progress.begin_step(progress.whole_batch())
             return progress.open_step
         self._ask_provider(lambda: self.provider.agree_on_order())

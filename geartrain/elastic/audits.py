@@ -43,6 +43,7 @@ class Audits:
         self.is_requested = False
         self._passed: set[str] = set()
         self._failures = Counter[str]()
+        self._passed_steps: dict[str, int] = {}  # the last for each node
         self._first_step: int | None = None
         self._last_step = 0
         self._interval = _FIRST_INTERVAL
@@ -94,12 +95,15 @@ class Audits:
                 fault = _describe_difference(record, main, report.summary)
         if fault is None:
             self._passed.add(member.id)
+            self._passed_steps[member.id] = record.step
             del self._failures[member.id]
             return _with_verdict(record, member.id, is_verified=True)
         self._passed.discard(member.id)
         self._failures[member.id] += 1
         if self._failures[member.id] < _MAX_FAILURES:
             return _with_verdict(record, member.id, is_verified=False)
+        if (step := self._passed_steps.get(member.id)) is not None:
+            fault += f".\n  it last passed in step {step}, and its shares since then may have changed the model"
         return record.without(member.id).with_event("evicted", member, now, f"{FAILS_AUDITS}: {fault}")
 
     def plan(self, record: JobRecord) -> JobRecord:

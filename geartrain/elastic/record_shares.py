@@ -177,12 +177,20 @@ def _capacities(record: JobRecord, *, are_whole: bool, fewest: int = 1) -> list[
         capacity = Capacity(
             speed=member.speed,
             minimum=minimum,
-            maximum=member.max_share if may_train else 0,
+            maximum=_max_share(record, member) if may_train else 0,
             local_samples=member.local_samples,
             needs_share=member.needs_share or (may_train and _is_on_trial(record, member, smallest)),
         )
         capacities.append(capacity)
     return capacities
+
+
+def _max_share(record: JobRecord, member: Member) -> int | None:
+    """If each pass moves the state, a node with little memory cannot add passes to those of the main node."""
+    if not record.sharing.writes_in_each_pass or member.max_microbatch is None or member.max_share is not None:
+        return member.max_share
+    num_passes = math.ceil(_batch(record) / (_microbatch_size(record) * len(record.main.shards)))
+    return None if member.id == record.main_id else member.max_microbatch * len(member.shards) * num_passes
 
 
 def _is_on_trial(record: JobRecord, member: Member, smallest_share: int) -> bool:

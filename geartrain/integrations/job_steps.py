@@ -80,12 +80,9 @@ class JobSteps:
         self.source.batches_per_step = self.batch_size // job_size
 
     def _split_with_limit(self, batches: Sequence[Sequence[Any]], share: BatchShare) -> list[Microbatch]:
-        limit = self._progress.plan.max_microbatch or self._max_microbatch
-        if share.has_all_passes:
-            parts = split_each_batch(batches, share)
-            if all(len(part.samples) <= limit for part in parts):
-                return parts
-        return split_with_limit(batches, share, limit)
+        if share.has_all_passes:  # the job has chosen a share whose parts fit
+            return split_each_batch(batches, share)
+        return split_with_limit(batches, share, self._progress.plan.max_microbatch or self._max_microbatch)
 
     def connect(self, job: AttachedJob, on_job_end: Callable[[], None] = lambda: None) -> None:
         """Yield the steps of `job` from now on, and call `on_job_end` when it has no more for this node."""

@@ -290,13 +290,12 @@ class GeartrainStrategy(MpsCapableStrategy):
                 LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
             )
         assert job.ctx.elastic is not None, "the job has other nodes"
-        verifier = job.elastic.verifier
         logs = JobLogs(
             job.elastic.metrics,
             job.ctx.elastic,
             epoch_loop._results,
             self.lightning_module,
-            (lambda values, weight: values) if verifier is None else verifier.for_whole_batch,
+            job.elastic.verifier,
             is_first_worker=job.ctx.rank == 0,
         )
         self._set_while_training(self, "_logs", logs)
@@ -364,14 +363,17 @@ class GeartrainStrategy(MpsCapableStrategy):
             return output
         if self._logs is None or step is None:
             return super().training_step(*args, **options)
-        weight = step.microbatches[self._microbatch_index].weight
-        ends_epoch = _ends_epoch(self.lightning_module.trainer)
+        collecting = self._logs.collecting(
+            step, self._microbatch_index, ends_epoch=_ends_epoch(self.lightning_module.trainer)
+        )
         if self._microbatch_index > 0:  # within `backward`
-            with self._logs.collecting(weight, ends_epoch=ends_epoch):
+            with collecting:
                 return super().training_step(*args, **options)
         self._make_up_lost_shares(step)
-        with self._loop.around_passes(), self._logs.collecting(weight, ends_epoch=ends_epoch):
+        with self._loop.around_passes(), collecting:
             output = super().training_step(*args, **options)
+            if self._logs is not None:
+                self._logs.send(output)
         if (whole := self._repeat_void_step()) is not None:
             return self._run_training_step(whole.batches[0], whole.index)
         if not self.lightning_module.automatic_optimization:
@@ -408,6 +410,7 @@ class GeartrainStrategy(MpsCapableStrategy):
         job = self._loop.job
         step = self._loaded_step
         if self._logs is not None:  # with manual optimization, the round follows within `training_step`
+            self._logs.send(closure_loss)
             self._logs.states.send()
         if job is None or step is None or not self.lightning_module.automatic_optimization:
             return super().backward(closure_loss, optimizer, *args, **options)

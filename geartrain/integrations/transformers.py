@@ -294,8 +294,7 @@ class GeartrainTrainer(Trainer):
     def _collecting_logs(self, job: AttachedJob, step: LoadedStep, index: int) -> Iterator[None]:
         batch = step.batches[index]
         if self._logs is not None and job.elastic is not None and not job.driver.dispatcher.shield.is_extra:
-            microbatch = step.microbatches[index]
-            self._note_microbatch = partial(self._logs.add_microbatch, batch, microbatch, is_whole=step.is_whole)
+            self._note_microbatch = partial(self._logs.add_microbatch, step, index)
             with self._logs.collecting():
                 yield
             return

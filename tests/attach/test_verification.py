@@ -3,6 +3,7 @@
 import logging
 import random
 import time
+import warnings
 from contextlib import nullcontext
 from functools import partial
 from unittest import mock
@@ -431,13 +432,13 @@ def test_a_sharded_node_is_audited(has_fault, tmp_path):
     torch.testing.assert_close(nodes[0].result, flat_weights(model))
 
 
-@pytest.mark.parametrize("loss_of", [cross_entropy, dice])
-def test_a_teacher_that_moves_in_each_pass_moves_as_often_as_alone(loss_of, tmp_path):
+@pytest.mark.parametrize(("loss_of", "is_attached"), [(cross_entropy, False), (dice, False), (cross_entropy, True)])
+def test_a_teacher_that_moves_in_each_pass_moves_as_often_as_alone(loss_of, is_attached, tmp_path):
     def train_with_teacher(attach, on_batch=ignore_batch):
         model = nn.ModuleList([make_model(), make_model().requires_grad_(False)])
         student, teacher = model
         optimizer = torch.optim.SGD(student.parameters(), 0.1)
-        job = attach(model, optimizer, num_microbatches=2)
+        job = attach(student if is_attached else model, optimizer, num_microbatches=2, state=[teacher] * is_attached)
         loader = job.shard(DataLoader(DATASET, 10))
         with job if attach is not Unattached else nullcontext():
             for epoch in job.epochs(4):
@@ -455,6 +456,69 @@ def test_a_teacher_that_moves_in_each_pass_moves_as_often_as_alone(loss_of, tmp_
     torch.testing.assert_close(main.result, train_with_teacher(Unattached))
     assert bool(other.rows) == (loss_of is cross_entropy)
     assert ("each micro-batch writes" in log) == (loss_of is dice)
+
+
+def test_a_step_that_is_repeated_after_a_lost_node_moves_a_teacher_once(tmp_path):
+    def train_with_teacher(attach, on_batch=ignore_batch):
+        model = nn.ModuleList([make_model(), make_model().requires_grad_(False)])
+        student, teacher = model
+        optimizer = torch.optim.SGD(student.parameters(), 0.1)
+        job = attach(model, optimizer)
+        loader = job.shard(DataLoader(DATASET, 12))
+        with job if attach is not Unattached else nullcontext():
+            for _ in job.epochs(2):
+                optimizer.param_groups[0]["train_mode"] = True  # as a schedule-free optimizer does
+                for rows, targets in loader:
+                    on_batch(job, rows)
+                    for old, new in zip(teacher.parameters(), student.parameters(), strict=True):
+                        old.data = old.data.lerp(new.data, 0.1)
+                    optimizer.zero_grad()
+                    F.cross_entropy(student(INPUTS[rows]) - teacher(INPUTS[rows]), targets).backward()
+                    optimizer.step()
+        return flat_weights(model)
+
+    def script(attach, node):
+        def on_batch(job, rows):
+            if node.index and job.step == 6:
+                raise ValueError("planned")
+            node.on_batch(job, rows)
+
+        return train_with_teacher(attach, on_batch)
+
+    main, other, _ = run(script, tmp_path, min_nodes=1, join_step=1, may_fail=True)
+    torch.testing.assert_close(main.result, train_with_teacher(Unattached))
+    assert other.rows and other.error.endswith("planned\n")
+
+
+@pytest.mark.parametrize("kind", ["meter", "scheduler"])
+def test_a_scheduler_but_no_meter_needs_every_pass(kind, tmp_path):
+    def train_with_state(attach, on_batch=ignore_batch):
+        model = make_model()
+        meter = nn.Module()
+        meter.register_buffer("sums", torch.zeros(2))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        job = attach(model, optimizer, num_microbatches=2, state=[meter], schedulers=[scheduler])
+        loader = job.shard(DataLoader(DATASET, 10))
+        with job if attach is not Unattached else nullcontext():
+            for epoch in job.epochs(2):
+                for index, (rows, targets) in enumerate(loader):
+                    on_batch(job, rows)
+                    loss = dice(model, INPUTS[rows], targets, epoch)
+                    loss.backward()
+                    meter.sums += torch.tensor([loss.item(), 1])
+                    if ends_step := getattr(job, "ends_step", index % 2):
+                        optimizer.step()
+                        optimizer.zero_grad()
+                    if ends_step or kind == "scheduler":
+                        with warnings.catch_warnings(action="ignore"):  # of a step before the optimizer's
+                            scheduler.step()
+        return flat_weights(model)
+
+    main, other, log = run(lambda attach, node: train_with_state(attach, node.on_batch), tmp_path)
+    torch.testing.assert_close(main.result, train_with_state(Unattached))
+    assert bool(other.rows) == (kind == "meter")
+    assert ("the attached ExponentialLR" in log) == (kind == "scheduler")
 
 
 @pytest.mark.parametrize("changes_loss", [True, False], ids=["a running center", "a meter"])

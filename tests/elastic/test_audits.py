@@ -35,6 +35,7 @@ def test_a_share_needs_a_passed_audit_and_only_two_failures_in_a_row_remove_a_no
         assert (record.audit_step is None) == has_share
     record = audited(audits, record, WRONG)
     assert len(record.members) == 1 and record.evicted["other"].startswith(FAILS_AUDITS)
+    assert "last passed in step 2" in record.evicted["other"]
 
 
 def test_a_node_that_returns_from_standby_needs_no_new_audit():

@@ -8,7 +8,7 @@ import torch
 import torchmetrics
 import transformers
 from torch import nn
-from torch.nn.functional import mse_loss, softplus
+from torch.nn.functional import cross_entropy, mse_loss, softplus
 from torch.utils.data import DataLoader, IterableDataset
 
 import geartrain as gt
@@ -213,6 +213,52 @@ def lightning_trainer(node, kind="rows", resume=False, strategy="ddp"):
         metrics = [module.logged, module.matrix.confmat, module.largest.max_value]
         torch.save(metrics, "metrics.pt")
     return flat_weights(module), trainer.global_step, trainer.current_epoch
+
+
+class Classifier(lightning.LightningModule):
+    """It keeps what it has logged. With spectral norm, each pass moves its state."""
+
+    def __init__(self, node, kind):
+        super().__init__()
+        self.layers = make_model()
+        self.head = nn.utils.spectral_norm(nn.Linear(4, 4)) if kind == "spectral norm" else nn.Identity()
+        self.class_weights = torch.tensor([1.0, 6.0, 0.3, 2.0]) if kind == "class weights" else None
+        self.node = node
+        self.logged = []
+
+    def training_step(self, rows, index):
+        if self.node:
+            self.node.on_batch(self.trainer.strategy._loop.job, rows)
+        loss = cross_entropy(self.head(self.layers(INPUTS[rows])), TARGETS[rows].argmax(1), self.class_weights)
+        self.log("loss", loss.item(), on_epoch=True)
+        self.log("rows", rows.float().sum(), on_epoch=True, reduce_fx="sum")
+        return loss
+
+    def on_before_optimizer_step(self, optimizer):
+        self.logged.append([self.trainer.callback_metrics[name].item() for name in ("loss_step", "rows_step")])
+
+    def on_train_epoch_end(self):
+        self.logged.append([self.trainer.callback_metrics[name].item() for name in ("loss_epoch", "rows_epoch")])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def lightning_classifier(node, kind, batch_size, accumulation, rows=ROWS, devices=1):
+    lightning.seed_everything(1)
+    module = Classifier(node, kind)
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=devices,
+        strategy=GeartrainStrategy("ddp") if node else "auto",
+        max_epochs=3,
+        accumulate_grad_batches=accumulation,
+        enable_model_summary=False,
+        enable_checkpointing=False,
+        logger=False,
+    )
+    trainer.fit(module, DataLoader(range(rows), batch_size))
+    return flat_weights(module), module.logged
 
 
 def lose_other_node(node, step):

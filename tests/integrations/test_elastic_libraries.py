@@ -18,7 +18,7 @@ import geartrain as gt
 from geartrain.attach.steps import StepDriver
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.job_server import start_server
-from tests.script_nodes import run_nodes, with_two_workers_on_second_node
+from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node
 from tests.trainer.example_loops import INPUTS, TARGETS, flat_weights, make_model
 
 HAS_LIBRARIES = all(importlib.util.find_spec(name) for name in ("accelerate", "lightning", "transformers"))
@@ -266,3 +266,33 @@ def test_a_trainer_with_two_workers_joins(job_server, tmp_path):
     for node in run_nodes(script, job_server, tmp_path, count=3):
         assert node.rows
         torch.testing.assert_close(node.result, expected)
+
+
+@pytest.mark.parametrize(("kind", "accumulation"), [("class weights", 1), ("plain", 2)])
+def test_lightning_logs_what_it_logs_alone(kind, accumulation, job_server, tmp_path):
+    options = {"kind": kind, "batch_size": 8, "accumulation": accumulation}
+    expected = single_process("lightning_classifier", job_server, tmp_path, **options)
+    main, other = run_nodes(
+        lambda node: call("lightning_classifier", node, **options), job_server, tmp_path, join_step=2
+    )
+    torch.testing.assert_close(main.result, expected, rtol=1e-5, atol=1e-5)
+    assert other.rows
+
+
+@pytest.mark.slow
+def test_a_main_node_with_two_workers_moves_its_state_as_often_with_help(job_server, tmp_path):
+    options = {"kind": "spectral norm", "accumulation": 2, "rows": 48}
+    expected, _ = single_process("lightning_classifier", job_server, tmp_path, batch_size=8, **options)
+
+    def script(node):
+        devices = 2 if node.index < 2 else 1
+        if devices == 2:
+            os.environ.update(TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
+        else:
+            call("lose_other_node", node, step=7)
+        return call("lightning_classifier", node, batch_size=4, devices=devices, **options)
+
+    script = with_two_workers(script, first_index=0)
+    main, _, other = run_nodes(script, job_server, tmp_path, count=3, num_main_workers=2, join_step=1, may_fail=True)
+    torch.testing.assert_close(main.result[0], expected)
+    assert other.rows and other.error.endswith("planned\n")

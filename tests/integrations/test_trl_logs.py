@@ -35,8 +35,10 @@ def train(name, accumulation, *, is_node):
 
     fields = ("chosen", "rejected") if name == "DPO" else ("completion",)
     rows = [{"prompt": text().rstrip(), **{field: text() for field in fields}} for _ in range(32)]
+    if name == "KTO":  # some micro-batches have only one kind
+        rows = [row | {"label": bool(torch.rand(()) < 0.4)} for row in rows]
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
-    models = [transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, **sizes)) for _ in fields]
+    models = [transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, **sizes)) for _ in range(2)]
     arguments = getattr(trl, f"{name}Config")(
         "output",
         use_cpu=True,
@@ -48,9 +50,10 @@ def train(name, accumulation, *, is_node):
         logging_steps=1,
         save_strategy="no",
         report_to=[],
+        **({"loss_type": "apo_zero_unpaired"} if (name, accumulation) == ("KTO", 1) else {}),  # it can be divided
     )
     options = {"model": models[0], "args": arguments, "processing_class": tokenizer}
-    if name == "DPO":
+    if name != "SFT":
         options["ref_model"] = models[1]
     kind = getattr(trl, f"{name}Trainer")
     if is_node:
@@ -58,11 +61,12 @@ def train(name, accumulation, *, is_node):
         options["strategy"] = "ddp"
     trainer = kind(train_dataset=datasets.Dataset.from_list(rows), **options)
     trainer.train()
-    return trainer.state.log_history[:3]
+    return [*trainer.state.log_history[:3], {"flos": trainer.state.total_flos}]
 
 
-def test_the_metrics_cover_the_whole_step(tmp_path):
-    for name, accumulation in [("DPO", 1), ("SFT", 1), ("SFT", 2)]:
+def test_the_metrics_cover_the_whole_step(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")  # a trainer would report itself
+    for name, accumulation in [("DPO", 1), ("SFT", 1), ("SFT", 2), ("KTO", 1), ("KTO", 4)]:
         folder = tmp_path / f"{name}-{accumulation}"
         folder.mkdir()
 
@@ -75,4 +79,5 @@ def test_the_metrics_cover_the_whole_step(tmp_path):
             patch.chdir(folder)
             expected = train(name, accumulation, is_node=False)
         assert "num_tokens" in expected[0]
-        assert main.result == [pytest.approx(entry, rel=1e-4, abs=1e-5) for entry in expected]
+        for found, entry in zip(main.result, expected, strict=True):
+            assert found == pytest.approx(entry, rel=1e-4, abs=1e-5), (name, accumulation)

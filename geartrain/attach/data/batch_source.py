@@ -50,6 +50,12 @@ class StepSamples:
     next_order: SampleOrder | None = None
     moved: tuple[int, ...] = ()
 
+    def batch_of(self, samples: Sequence[Any]) -> int:
+        """Return the index, in the loader's order, of the batch from which most of `samples` are."""
+        own = set(map(id, samples))  # those of a stream may not be hashable
+        counts = [sum(id(sample) in own for sample in batch) for batch in self.batches]
+        return counts.index(max(counts))
+
 
 class BatchSource:
     """The parts of a `DataLoader`, which Accelerate may have prepared.

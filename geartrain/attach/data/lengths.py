@@ -84,6 +84,9 @@ class _ArrangedStep(StepSamples):
 
     original: StepSamples
 
+    def batch_of(self, samples: Sequence[Any]) -> int:
+        return self.original.batch_of(samples)
+
 
 def arrange_step(
     step: StepSamples, share: BatchShare, split: SplitBatches, read_lengths: ReadLengths | None

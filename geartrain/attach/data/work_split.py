@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -90,6 +91,7 @@ class BatchShare:
         is_whole: Whether workers take whole micro-batches.
         min_divided_step: They also do in a step with fewer samples than this, whose parts would be too small.
         has_all_passes: Whether the loop needs a pass for each of a step's batches, as when it counts them.
+        batches_per_pass: With that, how many count as one pass, because the main node's workers run them at once.
         total_local_samples: The sum of the sizes of the nodes' own datasets.
         division: That of the whole step, if its samples may be arranged by their lengths.
     """
@@ -106,6 +108,7 @@ class BatchShare:
     is_whole: bool = False
     min_divided_step: int = 0
     has_all_passes: bool = False
+    batches_per_pass: int = 1
     total_local_samples: int = 0
     division: StepDivision | None = None
 
@@ -173,9 +176,11 @@ def split_each_batch(batches: Sequence[Sequence[Any]], share: BatchShare) -> lis
         [Microbatch(samples=[1], weight=0.125), Microbatch(samples=[5], weight=0.125)]
     """
     microbatches = []
-    for batch in batches:
+    for start in range(0, len(batches), share.batches_per_pass):
+        group = batches[start : start + share.batches_per_pass]
+        batch = group[0] if len(group) == 1 else list(itertools.chain(*group))
         rows = share.rows_of(len(batch))
-        sample_weight = 1 / (len(batch) * len(batches))
+        sample_weight = len(group) / (len(batch) * len(batches))
         microbatches.append(share.own_part(batch[rows.start : rows.stop], sample_weight, batch[0]))
     return microbatches
 
@@ -211,7 +216,9 @@ def split_between_batches(batches: Sequence[Sequence[Any]], share: BatchShare) -
     """Take whole batches, which is right for any loss. The share's workers get equally many."""
     # Rounding up leaves the main node, whose share is the first, a batch even in the short step that ends an epoch.
     indices = range(*(math.ceil(bound * len(batches) / share.batch) for bound in (share.start, share.stop)))
-    num_passes = len(batches) if share.has_all_passes else math.ceil(len(indices) / share.num_workers)
+    num_passes = math.ceil(len(indices) / share.num_workers)
+    if share.has_all_passes:
+        num_passes = max(num_passes, math.ceil(len(batches) / share.batches_per_pass))
     own = [batches[index] for index in indices[share.worker :: share.num_workers]]
     microbatches = [Microbatch(samples=batch, weight=1 / len(batches), num_counted=len(batch)) for batch in own]
     while len(microbatches) < max(1, num_passes):

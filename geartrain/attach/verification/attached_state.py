@@ -1,6 +1,8 @@
-"""Finds out whether what a step writes into the attached objects depends on its batch, and changes a later loss.
+"""Finds out what a step writes into the attached objects. Every extra step undoes that, which hides it otherwise.
 
-Every extra step undoes those writes, which would hide a queue from the split test. But a meter must not count as one.
+a queue      depends on the batch, and changes a later loss: nothing may be shared
+a meter      depends on the batch, and changes no loss: it does not count
+a teacher    does not depend on the batch. If it moves in each pass, all nodes must run all passes
 """
 
 from __future__ import annotations
@@ -8,35 +10,66 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+from torch import Tensor
+
 from geartrain.attach.progress import Progress
-from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.attach.schedules import unwrap_scheduler
+from geartrain.common.torch_compat import tree_leaves, without_dispatch_modes
 from geartrain.core.task.verification.fields import Fields, summarize_fields
 
 
 class LeftStates:
-    """Keeps two different states that trials have left, if there are any.
+    """Compares the states that trials have left, and those between the passes of one.
 
     Attributes:
-        states: For each, the `state_dict` of every attached object.
+        states: Two different ones, if there are any. Each has the `state_dict` of every attached object.
     """
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._last: Fields | None = None
+        self._last: list[Fields] = []
+        self._data_dependent: set[int] = set()  # indices of the objects
+        self._passes: list[list[Any]] = []
         self.states: list[list[Any]] = []
 
     def note(self) -> None:
         """Call at the end of a trial, before its writes are undone."""
-        if len(self.states) == 2:
-            return
-        state = [item.state_dict() for item in self._progress.extra_state]
-        with without_dispatch_modes():
-            summary = summarize_fields(state)
-        if self._last not in (None, summary):  # a large moving average is always the same, and is never copied
-            self.states.append(copy.deepcopy(state))
-        self._last = summary
+        summaries = self._summarize()
+        changed = {index for index, last in enumerate(self._last) if last != summaries[index]}
+        self._data_dependent |= changed
+        if changed and len(self.states) < 2:  # a large moving average is always the same, and is never copied
+            self.states.append(copy.deepcopy(self._state()))
+        self._last = summaries
+
+    def note_pass(self) -> None:
+        """Call before each backward pass of one trial, which has begun with `displaced`."""
+        schedulers = map(unwrap_scheduler, self._progress.schedules.schedulers)
+        self._passes.append([*self._summarize(), *(getattr(each, "last_epoch", None) for each in schedulers)])
+
+    def written_between_passes(self) -> str | None:
+        """Return the name of an object besides a meter that has changed between the calls of `note_pass`."""
+        for index, item in enumerate([*self._progress.extra_state, *self._progress.schedules.schedulers]):
+            has_moved = any(each[index] != self._passes[0][index] for each in self._passes)
+            if has_moved and index not in self._data_dependent:
+                return f"the attached {type(item).__name__}"
+        return None
+
+    def displaced(self) -> list[Any]:
+        """Return a state near the current one. A moving average shows no change while it still equals its model."""
+        state = copy.deepcopy(self._state())
+        for value in tree_leaves(state):
+            if isinstance(value, Tensor) and value.is_floating_point():
+                value.detach().mul_(0.9)
+        return state
 
     def load(self, state: list[Any]) -> None:
-        """Call at the start of a trial, with one of `states`."""
+        """Call at the start of a trial, with one of `states` or with `displaced`."""
         for item, item_state in zip(self._progress.extra_state, copy.deepcopy(state), strict=True):
             item.load_state_dict(item_state)
+
+    def _state(self) -> list[Any]:
+        return [item.state_dict() for item in self._progress.extra_state]
+
+    def _summarize(self) -> list[Fields]:
+        with without_dispatch_modes():
+            return [summarize_fields(state) for state in self._state()]

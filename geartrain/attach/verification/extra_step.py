@@ -21,6 +21,7 @@ class ExtraStep(VoidIteration):
     Attributes:
         outcome: Set by `settle`.
         values: See `StepOutcome`.
+        on_pass: Called before each backward pass.
         on_end: Called before the attached objects get their states back.
     """
 
@@ -33,6 +34,7 @@ class ExtraStep(VoidIteration):
         self._num_items: float | None = None
         self.outcome = StepOutcome(summary=None)
         self.values = defaultdict[str, float](float)
+        self.on_pass: Callable[[], None] = lambda: None
         self.on_end: Callable[[], None] = lambda: None
         own = script_generators(progress.model)
         self._watch = WatchedStep(progress.model, self._dispatcher.parameters, conditions, seed=seed, generators=own)
@@ -42,6 +44,7 @@ class ExtraStep(VoidIteration):
         self._loss_scale = self._dispatcher.scaling.loop_scale()
         self._watch.recorder.observe(loss)
         self._watch.note_pass()
+        self.on_pass()
 
     def on_items(self, count: float) -> None:
         self._num_items = count

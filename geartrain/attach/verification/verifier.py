@@ -54,7 +54,7 @@ from geartrain.core.task.verification.fields import replace_fields
 from geartrain.core.task.verification.loss_forms import LossForms
 from geartrain.core.task.verification.noise import USUAL_CONSTANT
 from geartrain.core.task.verification.rehearsal import CONSTANTS, Conditions, StepOutcome, WatchedStep
-from geartrain.core.task.verification.split import SplitTest, Trial, combine_parts
+from geartrain.core.task.verification.split import SplitTest, Trial, combine_parts, first_part_size, with_all_passes
 
 logger = logging.getLogger(__name__)
 
@@ -93,14 +93,15 @@ class Verifier(LoopObserver):
     """All workers of a node call its methods at the same points.
 
     Args:
-        begin: Introduces the node to the job.
+        begin: Introduces the node to the job. Call it as `introduce_node` before the first test, so that a job which
+            trains something else refuses the node at once, and one that ends waits for it.
         is_step_plain: Returns whether the open step will have no passes besides those of its share.
     """
 
     def __init__(
         self, node: ElasticNode, progress: Progress, begin: Callable[[], None], is_step_plain: Callable[[], bool]
     ) -> None:
-        self._begin = begin
+        self.introduce_node = begin
         self._node = node
         self._progress = progress
         self._dispatcher = progress.dispatcher
@@ -115,6 +116,7 @@ class Verifier(LoopObserver):
         self._collated: dict[Trial, list[Any]] = {}
         self._left_states = LeftStates(progress)
         self._first_states: dict[Trial, list[Any]] = {}  # for trials that begin with one of those
+        self._displaced: Trial | None = None  # the one that shows what moves between its passes
         self._extra_step: ExtraStep | None = None
         self._audit: _Audit | None = None
         self._open_trial: Trial | None = None
@@ -156,7 +158,6 @@ class Verifier(LoopObserver):
 
     def _first_trials(self, data: LoopData[Any]) -> _Test:
         assert data.source is not None, "otherwise no test is due"
-        self._begin()  # so that a job which trains something else refuses it now, and one that ends waits for it
         plan = self._progress.plan
         # A library with smaller batches runs a part in several passes, whose denominators it learns one by one.
         has_one_pass = not plan.is_under_library or (plan.max_microbatch or math.inf) >= (plan.loader_batch or 0)
@@ -169,12 +170,15 @@ class Verifier(LoopObserver):
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
         if found.division is not Division.NOTHING and len(self._left_states.states) == 2:
             found = found.narrow((yield from self._compare_left_states()))
+        if found.division is not Division.NOTHING and (name := (yield from self._find_moving_state())):
+            found = with_all_passes(found, name)
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
             if found.division is Division.PARTS and min(map(len, warm.batches)) >= 4:
                 # `torch.compile` compiles again at a second size, and then for all. The job must not wait for that.
-                yield Trial(batches=[batch[:-2] for batch in warm.batches], conditions=Conditions.PLAIN, is_part=True)
+                parts = [batch[: first_part_size(len(batch))] for batch in warm.batches]
+                yield Trial(batches=parts, conditions=Conditions.PLAIN, is_part=True)
             if seconds := (yield warm).seconds:
                 speed = warm.num_samples * self._progress.workers.ctx.num_workers / seconds
         self._node.set_finding(self._with_declarations(found), speed)
@@ -190,6 +194,15 @@ class Verifier(LoopObserver):
             return Sharing()
         reason = "each step writes values from its batch into the attached state, on which later losses depend"
         return Sharing(division=Division.NOTHING, reason=reason)
+
+    def _find_moving_state(self) -> Generator[Trial, StepOutcome, str | None]:
+        assert self._whole is not None, "a trial has had a gradient"
+        if len(self._whole.batches) == 1 or not (self._progress.extra_state or self._progress.schedules.schedulers):
+            return None
+        self._displaced = Trial(batches=self._whole.batches)
+        self._first_states[self._displaced] = self._left_states.displaced()
+        yield self._displaced
+        return self._left_states.written_between_passes()
 
     def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
         assert data.source is not None, "trials come from a loader"
@@ -227,6 +240,8 @@ class Verifier(LoopObserver):
         plan = self._progress.plan
         if trial is not None and trial in self._first_states:
             self._left_states.load(self._first_states[trial])
+            if trial is self._displaced:
+                step.on_pass = self._left_states.note_pass
         elif self.is_first_test_due and conditions in CONSTANTS:
             step.on_end = self._left_states.note
         try:
@@ -501,7 +516,7 @@ class Verifier(LoopObserver):
         if self._node.is_main and self._tests_split:
             if self._audit is not None:
                 self._loss_forms.add(loss)
-            elif not step.work.is_whole and self._loss_forms.add(loss):
+            elif self._loss_forms.add(loss):  # whole micro-batches too, since a new term may keep a queue
                 self._node.request_audit()
         is_counted_here = self.weighting is Weighting.DENOMINATOR and step is not self._counted_step
         if is_counted_here and not step.work.is_whole and (count := loss_denominator(loss)) is not None:

@@ -112,6 +112,11 @@ class LocalShardStepHooks(StepHooks):
     def steps_per_round(self) -> int:
         return self._inner.steps_per_round
 
+    def on_current_shards(self) -> StepHooks:
+        """Return the strategy's hooks, whose parameters then share the memory of the shards."""
+        self._shards.refresh_views()
+        return self._inner
+
     def load_shared_weights(self) -> bool:
         self._shards.refresh_views()
         return self._inner.load_shared_weights()

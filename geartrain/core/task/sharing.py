@@ -107,7 +107,9 @@ def node_sharing(task: Task, limit: int, device: str | None, *, watches_state: b
             return declared or failed_test(error)
         if found.division is Division.NOTHING:
             return replace(found, weightings=declared.weightings) if declared else found
-        return declared or found
+        return replace(
+            declared or found, writes_in_each_pass=found.writes_in_each_pass, moved_tensors=found.moved_tensors
+        )
 
     return _on_new_model(task, device, test)
 
@@ -148,7 +150,8 @@ def _first_test(task: Task, model: nn.Module, limit: int, *, watches_state: bool
     size = tested_batch_size(model, limit)
     while True:
         try:
-            return trials.run(SplitTest(divides=divides).first_test(trials.steps(size)), watches_state=watches_state)
+            found = trials.run(SplitTest(divides=divides).first_test(trials.steps(size)), watches_state=watches_state)
+            return replace(found, writes_in_each_pass=bool(found.moved_tensors))
         except torch.OutOfMemoryError:
             if size == 2:
                 raise

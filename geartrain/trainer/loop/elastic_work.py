@@ -27,6 +27,7 @@ from geartrain.core.task.definition import data_sources
 from geartrain.core.task.dry_run import is_batch_norm
 from geartrain.core.task.job_batches import JobBatches
 from geartrain.core.task.loss import PartWeighting, weighting_parts
+from geartrain.core.task.moved_state import MovedState
 from geartrain.core.task.sharing import BY_SAMPLES, MIN_TESTED_SAMPLES, cheapest_weighting, declared_sharing
 from geartrain.core.task.verification.loss_forms import LossForms
 from geartrain.core.task.verification.split import MIN_PART_WITH_BATCH_NORM
@@ -40,7 +41,7 @@ from geartrain.trainer.loop.job_history import JobHistory
 from geartrain.trainer.loop.lost_samples import LostSamples, OneBatch
 from geartrain.trainer.loop.moving_average import MovingAverage
 from geartrain.trainer.loop.node_audit import TaskAudit
-from geartrain.trainer.loop.node_share import ShareSplitter, WorkerShare, is_coupled
+from geartrain.trainer.loop.node_share import ShareSplitter, WorkerShare, is_coupled, with_moving_state
 from geartrain.trainer.loop.parameter_guard import ParameterGuard
 from geartrain.trainer.loop.reporting import StepReporter
 from geartrain.trainer.loop.rounds import Rounds
@@ -85,7 +86,7 @@ def describe_job(
         batch=training.batch,
         loader_batch=microbatch,
         microbatch=microbatch if task.coupled_loss else None,
-        is_audited=isinstance(worker, TaskWorker) and not task.local_data,
+        is_audited=not task.local_data,
         steps=training.steps,
         steps_per_epoch=steps_per_epoch,
         repeats_steps=worker.step_hooks.sums_gradients,
@@ -172,8 +173,9 @@ class ElasticWorkSource(WorkSource):
         )
         assert ctx.elastic is not None, "the context has joined a job"
         self._node = ctx.elastic
-        self._audit = TaskAudit(training.task, worker, self._node, ctx.seed) if isinstance(worker, TaskWorker) else None
+        self._audit = TaskAudit(training.task, worker, self._node, ctx)
         self._audit_report: tuple[int, AuditReport] | None = None  # with its step
+        self._moved_state = MovedState(worker.model)
         self._loss_forms = LossForms()
         self._error: Exception | None = None
         self._num_tried_states: int | None = None  # of the optimizer, in the last provisional step
@@ -209,11 +211,13 @@ class ElasticWorkSource(WorkSource):
     def start(self, first_step: int) -> None:
         super().start(first_step)
         if self._finding is not None:
+            if self._finding.writes_in_each_pass and not self._node.is_main:
+                self._finding = with_moving_state(self._finding, self._node.wait_for_job(), self._worker)
             self._node.set_finding(self._finding)
-        if self._audit is not None and self._setup.spec.is_audited and self._ctx.rank == 0 and not self._node.is_main:
+        if self._setup.spec.is_audited and self._audit.takes_part and not self._node.is_main:
             self._audit.note_initial_gradient(self._splitter.max_size)
-        if self._audit is not None and (self._ctx.rank > 0 or not self._node.is_main):
-            self._audit.branch_generators(derive_seed(self._ctx.node_seed, self._ctx.rank, "own generators"))
+        if self._splitter.shard > 0 or not self._node.is_main:
+            self._audit.branch_generators(derive_seed(self._ctx.node_seed, self._splitter.shard, "own generators"))
         self._node.begin(self._state, replace(self._setup, step=first_step))
 
     def has_work(self) -> bool:
@@ -230,6 +234,7 @@ class ElasticWorkSource(WorkSource):
         record = self._record
         if self._node.is_audit_due and not self._is_audit_step:  # a repeated step has had its audit
             self._audit_report = (assignment.step, self._begin_audit(record))
+        self._moved_state.remember(record.sharing.moved_tensors if len(record.members) > 1 else ())
         self._follow_main_node(record.spec)
         self._weigh_local_data(record)
         self.job_history.add_events(record)
@@ -242,6 +247,8 @@ class ElasticWorkSource(WorkSource):
         if looks_ahead and not self._task.local_data:
             self._state.share = SharePiece(step=assignment.step, start=assignment.start, stop=assignment.stop)
         if not self._select_samples() and not self._lost.has_any:
+            if self._sharing.writes_in_each_pass and isinstance(self._worker, TaskWorker):
+                self._audit.move_state(assignment.step)
             self._node.count(Work(seconds=0.0))
             return StepInput(step=assignment.step, batches=None, is_member=True)
         return replace(super().get_work(), train=self._train)
@@ -251,26 +258,29 @@ class ElasticWorkSource(WorkSource):
         return self._audit_report is not None and self._audit_report[0] == self._assignment.step
 
     def _begin_audit(self, record: JobRecord) -> AuditReport:
-        """The first worker of each node computes the audit's pass."""
         node = self._node
         step = self._assignment.step
-        audit = self._audit if self._ctx.rank == 0 else None
+        audit = self._audit
         self._expect_pause()  # the reports follow a complete step
         plan: Any = None
         tensors: dict[str, Tensor] = {}
-        report = AuditReport()
-        if audit is not None and node.is_main:
+        if audit.takes_part and node.is_main:
             with node.busy(), audit.at_shared_weights():
-                plan, tensors, report = audit.plan(record, step)
+                plan, tensors = audit.plan(record, step)
         plan, tensors = node.begin_audit(plan, tensors) or (None, {})
-        if audit is None or node.is_main or plan is None:
-            return report
+        if not audit.takes_part:
+            return AuditReport()
         try:
             with node.busy(), audit.at_shared_weights():
                 return audit.check(record, step, plan, tensors)
         except Exception as error:
-            self.fail(error)
-            return report
+            if not self._can_stop_alone:
+                raise
+            if node.is_main:  # training reports it, unless only this batch has caused it
+                logger.info("The audit of step %d has failed on the main node: %r", step + 1, error)
+            else:
+                self.fail(error)
+            return AuditReport()
 
     def _expect_pause(self) -> None:
         if (look_ahead := self._worker.step_hooks.look_ahead) is not None:
@@ -372,7 +382,7 @@ class ElasticWorkSource(WorkSource):
 
     def _test_halved_microbatch(self) -> None:
         """A main node that has trained alone, in a single pass, has had no reason to test its loss."""
-        if not self._splitter.has_halved or self._sharing != Sharing() or self._audit is None:
+        if not self._splitter.has_halved or self._sharing != Sharing():
             return
         finding = self._audit.test_split(min(self._splitter.max_size, MIN_TESTED_SAMPLES))
         if is_coupled(finding):
@@ -390,7 +400,8 @@ class ElasticWorkSource(WorkSource):
 
     def _halve_microbatch(self) -> bool:
         size = max([*(self._worker.microbatch_sizes or [0]), *self._added_sizes])
-        if is_coupled(self._sharing) or not self._splitter.limit_to_half_of(size):
+        keeps_passes = self._sharing.writes_in_each_pass and not self._node.is_main
+        if keeps_passes or is_coupled(self._sharing) or not self._splitter.limit_to_half_of(size):
             return False
         logger.warning(
             "Step %d ran out of memory with %d samples at once; continuing with micro-batches of at most %d",
@@ -429,6 +440,7 @@ class ElasticWorkSource(WorkSource):
 
     def discard(self) -> None:
         self._worker.discard_step()
+        self._moved_state.restore()
         self._lost.discard()
         self._state.share = None
         if self._state.is_void:
@@ -441,8 +453,7 @@ class ElasticWorkSource(WorkSource):
         self._node.end_step()
         if self._audit_report is not None and self._is_audit_step:
             self._node.end_audit(self._audit_report[1])
-            if self._audit is not None:
-                self._audit.review(self._record)
+            self._audit.review(self._record)
         self._audit_report = None
         self._try_look_ahead()
         super().commit(work)

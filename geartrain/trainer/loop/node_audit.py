@@ -1,7 +1,8 @@
 """A task's part of the audits of an elastic job; see `elastic/audits.py`.
 
 A task can be asked for any batch. So all nodes compute one small extra pass, which fits the smallest of them, and the
-main node's real step stays as it would be alone.
+main node's real step stays as it would be alone. The workers of a sharded model run that pass together, all on the same
+rows, and each follows the plan of the main node's worker that has the same shard.
 """
 
 from __future__ import annotations
@@ -9,20 +10,24 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from geartrain.common.compute_accounting import untimed
 from geartrain.common.job_record import JobRecord
 from geartrain.common.sharing import AuditReport, Division, Sharing, StepSummary
+from geartrain.core.context import Context
 from geartrain.core.elastic import ElasticNode
 from geartrain.core.gradients.buckets import trainable_parameters
+from geartrain.core.sync.sharded_replicas import LocalShardStepHooks
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task, data_sources
+from geartrain.core.task.loss import weighting_parts
+from geartrain.core.task.loss_group import loss_group
 from geartrain.core.task.own_generators import find_generators, fork_generators
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.sharing import declared_sharing, failed_test, tested_batch_size
@@ -33,10 +38,14 @@ from geartrain.core.task.verification.fields import replace_fields
 from geartrain.core.task.verification.rehearsal import Conditions
 from geartrain.core.task.verification.split import SplitTest, Trial
 from geartrain.core.task_worker import TaskWorker
+from geartrain.core.training_step import HookedWorker
+from geartrain.trainer.loop.sharded_passes import ShardedPasses
 
 logger = logging.getLogger(__name__)
 
 _MAX_COMPARED_ROWS = 256
+
+_T = TypeVar("_T")
 
 
 @runtime_checkable
@@ -47,17 +56,19 @@ class _KeepsSharedModel(Protocol):
 
 
 class TaskAudit:
-    """The extra passes of one worker's replica.
+    """The extra passes of one worker.
 
-    Args:
-        seed: That of the data order.
+    Attributes:
+        takes_part: Whether this worker runs the audit's passes. With whole replicas, only a node's first does.
     """
 
-    def __init__(self, task: Task, worker: TaskWorker, node: ElasticNode, seed: int) -> None:
+    def __init__(self, task: Task, worker: HookedWorker, node: ElasticNode, ctx: Context) -> None:
         self._task = task
         self._worker = worker
         self._node = node
-        self._seed = seed
+        self._seed = ctx.seed
+        self._shards = None if isinstance(worker, TaskWorker) else ShardedPasses(worker, ctx)
+        self.takes_part = ctx.rank == 0 or self._shards is not None
         self._trials = TaskTrials(task, worker.model)
         self._split_test = SplitTest()
         self._size = 1  # of the main node's last pass
@@ -74,34 +85,42 @@ class TaskAudit:
 
     def note_initial_gradient(self, limit: int) -> None:
         """Call before the node gets the job's weights. Their gradient may have shrunk to rounding errors."""
-        batch = self._load(tested_batch_size(self._worker.model, limit), 0)
+        batch = self._load(self._pass_size(limit), 0)
         self._split_test.note(self._summarize(batch, 0))
+
+    def move_state(self, step: int) -> None:
+        """In a step without a share, run a forward pass for what it writes into the model."""
+        batch = self._load(self._pass_size(2), step)
+        with untimed(), fork_rng(step), loss_group(None), weighting_parts(None):
+            self._task.compute_loss(self._worker.model, batch.to(self._parameters[0].device))
 
     def test_split(self, limit: int) -> Sharing:
         """Run the whole split test at the current weights, with at most `limit` samples at once."""
         steps = self._trials.steps(tested_batch_size(self._worker.model, limit))
-        with self._worker.extra_passes():
+        with self._extra_passes():
             return self._trials.run(self._split_test.first_test(steps), watches_state=False)
 
-    def plan(self, record: JobRecord, step: int) -> tuple[Any, dict[str, Tensor], AuditReport]:
-        """Return the main node's arguments of `ElasticNode.begin_audit`, and its report. This never raises."""
+    def plan(self, record: JobRecord, step: int) -> tuple[Any, dict[str, Tensor]]:
+        """Return the main node's arguments of `ElasticNode.begin_audit`. This never raises."""
         assert record.spec.batch is not None, "a task has a batch size"
         limits = [record.spec.loader_batch, *(member.max_microbatch for member in record.members)]
         limit = min(limit or record.spec.batch for limit in limits)
-        self._size = int(min(tested_batch_size(self._worker.model, limit), limit, self._max_size))
+        self._size = int(min(self._pass_size(limit), self._max_size))
         sizes = [self._size, min(record.spec.batch, _MAX_COMPARED_ROWS)]  # the second batch is only compared
         try:
             self._set_epoch(record, step)
             first, second = ([self._load(each, step) for each in sizes] for _ in range(2))
-            plan, tensors = plan_audit(_data(first), _data(second), trainable_parameters(self._worker.model))
+            plan, tensors = plan_audit(_data(first), _data(second), self._parameters)
             computed = {path: tensor.clone() for path, tensor in tensors.items() if path.startswith("[0]")}
-            return {**plan, "sizes": sizes}, computed, AuditReport(summary=self._summarize(first[0], step))
+            return {**plan, "sizes": sizes}, computed
         except Exception as error:  # training reports it, unless only this batch has caused it
             logger.info("The audit of step %d has failed on the main node: %r", step + 1, error)
-            return None, {}, AuditReport()
+            return None, {}
 
     def review(self, record: JobRecord) -> None:
         """Call after `end_audit`. If that has proved nothing, a node may lack memory, so the next pass is smaller."""
+        if self._shards is not None:  # it does not survive a lack of memory
+            return
         reports = [report.audit for report in record.reports.values() if report.audit is not None]
         if any(report.summary is None and report.fault is None for report in reports):
             self._max_size = max(self._size // 4, min_microbatch_size(self._worker.model))
@@ -109,12 +128,14 @@ class TaskAudit:
             self._max_size = math.inf
 
     def check(self, record: JobRecord, step: int, plan: Any, tensors: Mapping[str, Tensor]) -> AuditReport:
-        """Return another node's report on the main node's `plan`."""
+        """Return this node's report on the main node's `plan`. All nodes compute it at the same time."""
+        if any(self._of_all_shards(plan is None)):
+            return AuditReport()
         self._set_epoch(record, step)
         batches = [self._load(size, step) for size in plan["sizes"]]
-        if fault := batch_fault(plan, _data(batches)):
+        if fault := next(filter(None, self._of_all_shards(batch_fault(plan, _data(batches)))), None):
             return AuditReport(fault=fault)
-        if not has_main_weights(plan, trainable_parameters(self._worker.model)):
+        if not all(self._of_all_shards(has_main_weights(plan, self._parameters))):
             return AuditReport()
         [data] = replace_fields([batches[0].data], tensors)
         summary = self._summarize(replace(batches[0], data=data), step)
@@ -126,6 +147,7 @@ class TaskAudit:
         self._has_been_audited = True
         if (
             is_tester
+            and self._shards is None
             and batches[0].num_samples > 1
             and record.sharing.division is Division.PARTS
             and declared_sharing(self._task) is None
@@ -135,7 +157,7 @@ class TaskAudit:
 
     def _repeat_split_test(self, size: int, step: int) -> Sharing | None:
         try:
-            with fork_rng(step), self._worker.extra_passes():
+            with fork_rng(step), self._extra_passes():
                 trial = Trial(batches=next(self._trials.steps(size, step)))
                 whole = self._trials.compute(lambda: self._trials.collate(trial.batches[0]), trial.conditions)
                 return self._trials.run(self._split_test.divide(trial, whole))
@@ -148,6 +170,8 @@ class TaskAudit:
     def at_shared_weights(self) -> Iterator[None]:
         """Give the model weights that all nodes have. Use it around `plan` and `check`."""
         hooks = self._worker.step_hooks
+        if isinstance(hooks, LocalShardStepHooks):
+            hooks = hooks.on_current_shards()
         own = []
         if isinstance(hooks, _KeepsSharedModel) and not hooks.has_equal_replicas:
             for parameter, shared in hooks.shared_parameters():
@@ -158,6 +182,21 @@ class TaskAudit:
         finally:
             for parameter, values in own:
                 parameter.data.copy_(values)
+
+    @property
+    def _parameters(self) -> list[nn.Parameter]:
+        return trainable_parameters(self._worker.model) if self._shards is None else self._shards.parameters
+
+    def _of_all_shards(self, value: _T) -> list[_T]:
+        return [value] if self._shards is None else self._shards.gather(value)
+
+    def _extra_passes(self) -> AbstractContextManager[None]:
+        assert isinstance(self._worker, TaskWorker), "only a whole replica runs passes by itself"
+        return self._worker.extra_passes()
+
+    def _pass_size(self, limit: int) -> int:
+        """Return the rows of an extra step whose micro-batches have at most `limit`."""
+        return min(tested_batch_size(self._worker.model, limit), limit) * (self._worker.fixed_num_microbatches or 1)
 
     def _set_epoch(self, record: JobRecord, step: int) -> None:
         """A node that has just joined, or that loads in other processes, has its dataset in an earlier epoch."""
@@ -171,11 +210,14 @@ class TaskAudit:
             return self._trials.collate(samples)
 
     def _summarize(self, batch: Batch, step: int) -> StepSummary | None:
-        try:
-            with self._worker.extra_passes():
-                summary = self._trials.compute(lambda: batch, Conditions.PORTABLE, seed=step).summary
-        except torch.OutOfMemoryError:
-            return None
+        if self._shards is not None:
+            summary = self._shards.summarize(batch, step, self._trials.generators)
+        else:
+            try:
+                with self._extra_passes():
+                    summary = self._trials.compute(lambda: batch, Conditions.PORTABLE, seed=step).summary
+            except torch.OutOfMemoryError:
+                return None
         has_overflowed = summary is not None and summary.has_16_bits and not math.isfinite(summary.norm)
         return None if has_overflowed else summary
 

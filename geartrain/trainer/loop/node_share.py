@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.job_record import JobSpec
 from geartrain.common.options import Option
 from geartrain.common.sharing import Division, Sharing
 from geartrain.core.context import Context
@@ -37,6 +38,21 @@ def first_finding(
     watches_state = not (config.is_main or task.local_data)
     own_device = None if strategy.splits_model else device
     return on_first_process(launch, lambda: node_sharing(task, limit, own_device, watches_state=watches_state))
+
+
+def with_moving_state(finding: Sharing, job: JobSpec, worker: HookedWorker) -> Sharing:
+    """Return what is left of another node's `finding` if each pass moves the model's state, as spectral norm does.
+
+    A task's shares are consecutive rows, which with several passes would meet other states than on one machine.
+    """
+    has_one_pass = job.loader_batch == job.batch and isinstance(worker, TaskWorker)
+    if has_one_pass or not finding.writes_in_each_pass or finding.division is Division.NOTHING:
+        return finding
+    reason = (
+        "each forward pass writes into the model's state, and a step is not a single pass on one worker.\n"
+        "  write the state in the task's after_step instead"
+    )
+    return replace(finding, division=Division.NOTHING, reason=reason)
 
 
 def is_coupled(sharing: Sharing) -> bool:

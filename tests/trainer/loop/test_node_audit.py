@@ -1,12 +1,17 @@
 """A node helps with a task only with work that has been verified. Every node is a process on a real server."""
 
+import os
+import time
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 import geartrain as gt
+from geartrain.core.task.verification.noise import PortableNoise
 from tests.trainer.shared_job import (
     BATCH,
     INPUTS,
@@ -67,6 +72,44 @@ def test_a_node_that_computes_something_else_is_removed(tmp_path):
     [main] = run_job(tmp_path, nodes, mean_loss, steps=STEPS)
     assert_same_parameters(main.weights, plain_loop(global_batches(STEPS), mean_loss)[0])
     assert "evicted" in [event["kind"] for event in main.events]
+
+
+@pytest.mark.multi
+@pytest.mark.parametrize("has_fault", [pytest.param(False, marks=pytest.mark.slow), True])
+def test_a_sharded_node_is_audited(tmp_path, has_fault):
+    def loss(model, indices):
+        mode = _get_current_dispatch_mode()
+        if mode is not None and not isinstance(mode, PortableNoise):
+            return mean_loss(model, indices)
+        path = tmp_path / f"{os.getpid()}.{'passes' if mode is None else 'audits'}"
+        with open(path, "a") as file:
+            file.write(".")
+        if not path.with_suffix(".audits").exists():  # the main node slows down until the other has joined
+            time.sleep(0.2 * path.stat().st_size)
+        return mean_loss(model, indices)
+
+    other = Node(0.01, task_options={"model": OtherCode} if has_fault else {}, error="instead of")
+    options = {"strategy": "parallel:dp_shard=2,replicate=ddp", "workers": 2, "steps": 24}
+    main, *_ = run_job(tmp_path, [Node(0.01), other], loss, min_nodes=1 if has_fault else 2, **options)
+    assert_same_parameters(main.weights, plain_loop(global_batches(24), mean_loss)[0])
+    assert ("evicted" in [event["kind"] for event in main.events]) == has_fault
+    assert sum(path.stat().st_size > 12 for path in tmp_path.glob("*.passes")) == (2 if has_fault else 4)
+
+
+class SpectralNorm(Model):
+    def __init__(self):
+        super().__init__()
+        self.linear = nn.utils.spectral_norm(self.linear)
+
+
+@pytest.mark.parametrize("num_passes", [1, 2])
+def test_state_that_each_pass_moves_moves_as_often_as_alone(tmp_path, num_passes):
+    options = {"strategy": f"ddp:num_microbatches={num_passes}", "steps": 24}
+    nodes = [Node(0.002), Node(0.002, fails_at=6)]
+    main, *_ = run_job(tmp_path, nodes, mean_loss, {"model": SpectralNorm}, min_nodes=num_passes, **options)
+    alone = gt.train(make_task(mean_loss, model=SpectralNorm), batch=BATCH, device="cpu", **options)
+    torch.testing.assert_close(main.weights, alone.model.state_dict())
+    assert ("left" if num_passes == 1 else "unshareable") in [event["kind"] for event in main.events]
 
 
 class Centered(Model):

@@ -60,6 +60,12 @@ class StepRecorder:
         self._loss += loss.item()
         self.denominators.append(loss_denominator(loss))
 
+    def add_result(self, loss: Tensor, parameters: Sequence[nn.Parameter]) -> None:
+        """After `close`, record passes that have ended, from the `.grad` of the same `parameters`."""
+        self._loss += loss.item()
+        for index, parameter in enumerate(parameters):
+            self._add(index * len(self._projections) // len(parameters), [parameter.grad])
+
     def _add(self, group: int, gradients: Sequence[Tensor | None]) -> None:
         if (gradient := gradients[0]) is not None:
             self._add_projections(group, self._project(gradient))

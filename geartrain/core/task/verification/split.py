@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from geartrain.common.sharing import Division, Sharing, StepSummary, Weighting, rounding_floor
+from geartrain.core.task.moved_state import tensor_id
 from geartrain.core.task.verification.rehearsal import CONSTANTS, Conditions, StepOutcome
 
 NUM_TESTED_BATCHES = 6
@@ -104,7 +105,8 @@ class SplitTest:
         if sharing.division is not Division.NOTHING:
             sharing = sharing.narrow(self._compare_repetition(first, (yield trial)))
         if first.written_between_passes and len(trial.batches) > 1:
-            sharing = _with_all_passes(sharing, first.written_between_passes)
+            sharing = with_all_passes(sharing, first.written_between_passes)
+        sharing = replace(sharing, moved_tensors=tuple(sorted(map(tensor_id, first.written))))
         is_small = all(len(batch) in _ODD_TEST_SIZES for batch in trial.batches)
         if self._tries_odd_parts and is_small and sharing.division is Division.PARTS and sharing.min_part == 1:
             odd = yield from self.divide(trial, first, is_odd=True)
@@ -121,7 +123,7 @@ class SplitTest:
         if min(len(batch) for batch in trial.batches) < 2:
             return Sharing(division=Division.WHOLE, reason="a micro-batch has only one sample")
         assert whole.summary is not None
-        cuts = [_ODD_PART if is_odd else _cut(len(batch)) for batch in trial.batches]
+        cuts = [_ODD_PART if is_odd else first_part_size(len(batch)) for batch in trial.batches]
         pairs = [(batch[:cut], batch[cut:]) for batch, cut in zip(trial.batches, cuts, strict=True)]
         parts = []
         for batches in zip(*pairs, strict=True):
@@ -214,7 +216,7 @@ def combine_parts(
     )
 
 
-def _with_all_passes(sharing: Sharing, name: str) -> Sharing:
+def with_all_passes(sharing: Sharing, name: str) -> Sharing:
     """A moving average in the forward pass would move less often on a node that has only some micro-batches."""
     if sharing.division is not Division.WHOLE:
         return replace(sharing, writes_in_each_pass=True)
@@ -240,7 +242,7 @@ def _limit(summary: StepSummary) -> float:
     return _LIMIT_16_BITS if summary.has_16_bits else _LIMIT
 
 
-def _cut(size: int) -> int:
+def first_part_size(size: int) -> int:
     """Return about a third. A loop may rely on even batches, and `squeeze` spoils a batch of one."""
     if size < 4:
         return 1

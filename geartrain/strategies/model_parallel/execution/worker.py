@@ -378,6 +378,17 @@ class ParallelWorker(HookedWorker):
             items = total_items * batch.weight / sample_fraction
         return BackwardResult(replica_loss=total_loss, worker_loss=worker_loss, items=items, unused_parameters=[])
 
+    def trained_shards(self) -> list[nn.Parameter]:
+        """Return the parameters that this rank trains now."""
+        return [each for each in self._trainable_parameters() if each is not None and each.requires_grad]
+
+    def run_extra_pass(self, batch: Batch) -> Tensor:
+        """Between steps, add scaled gradients that no strategy sees. Return the scaled loss, or 0 without one."""
+        self._losses = []
+        self._run_microbatches(batch.split(self.fixed_num_microbatches or 1))
+        self._sharded.finish_gradient_reduction()
+        return BatchLoss.combine(self._losses).mean * self._optimizer.loss_scale if self._losses else torch.zeros(())
+
     def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
         """Run forward and backward on each micro-batch, accumulating gradients."""
         if self._pipeline is not None:
