@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.attach.guards.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.common.torch_compat import num_collectives_started
@@ -22,6 +21,8 @@ from geartrain.core.sync.batch_weights import ValidatedBatchWeight
 
 if TYPE_CHECKING:
     from geartrain.attach.guards.manual_sync import ManualGradSyncDetector
+
+_DRIFT_CHECK_INTERVAL = 100  # synchronizations. A check reads all weights, and waits for the device
 
 
 class MisuseGuard:
@@ -157,7 +158,9 @@ class MisuseGuard:
     def after_sync(self) -> None:
         """Call on all workers when the gradients are final."""
         self._num_syncs += 1
-        if self._step_hooks.has_one_model and self._num_syncs % DRIFT_CHECK_INTERVAL == 0:
+        if self._step_hooks.has_one_model and self._num_syncs % _DRIFT_CHECK_INTERVAL == 0:
+            from geartrain.attach.guards.replica_drift import warn_if_replicas_differ  # short loops never need it
+
             warn_if_replicas_differ(self._loop.optimizer, self._ctx)
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._current_step())

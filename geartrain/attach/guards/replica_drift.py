@@ -13,9 +13,6 @@ from geartrain.core.context import Context
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.model.local_shards import local_tensor
 
-DRIFT_CHECK_INTERVAL = 100
-"""Gradient synchronizations between two checks, each of which reads all weights and waits for the device."""
-
 _TOLERANCE = 1e-5  # relative, for devices that round differently; chosen, not measured
 
 

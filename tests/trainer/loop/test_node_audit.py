@@ -8,10 +8,9 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
-from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 import geartrain as gt
-from geartrain.core.task.verification.noise import PortableNoise
+from geartrain.core.task.verification import rehearsal
 from tests.trainer.shared_job import (
     BATCH,
     INPUTS,
@@ -78,10 +77,9 @@ def test_a_node_that_computes_something_else_is_removed(tmp_path):
 @pytest.mark.parametrize("has_fault", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_sharded_node_is_audited(tmp_path, has_fault):
     def loss(model, indices):
-        mode = _get_current_dispatch_mode()
-        if mode is not None and not isinstance(mode, PortableNoise):
+        if indices.is_meta or rehearsal._NO_AUTOCAST_BLOCKS.threads:  # an analysis, or the split test
             return mean_loss(model, indices)
-        path = tmp_path / f"{os.getpid()}.{'passes' if mode is None else 'audits'}"
+        path = tmp_path / f"{os.getpid()}.{'audits' if rehearsal._EAGER.threads else 'passes'}"
         with open(path, "a") as file:
             file.write(".")
         if not path.with_suffix(".audits").exists():  # the main node slows down until the other has joined
