@@ -32,11 +32,11 @@ def _train(node: ScriptNode, num_epochs: int, steps_per_epoch: int, has_tests: b
     model = nn.Linear(8, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     steps = []
+    Path("ready").touch()
+    while len(list(Path("..").glob("*/ready"))) < 2:  # starting a process is no part of the tests
+        time.sleep(0.005)
     with gt.attach(model, optimizer, strategy="ddp", checkpoint_every=0) as job:
         loader = job.shard(DataLoader(torch.randn(BATCH * steps_per_epoch, 8), BATCH, shuffle=True))  # type: ignore[arg-type,var-annotated]
-        Path("ready").touch()
-        while len(list(Path("..").glob("*/ready"))) < 2:  # starting a process is no part of the tests
-            time.sleep(0.005)
         last = time.perf_counter()
         was_audit = False
         for _ in job.epochs(num_epochs):
