@@ -178,7 +178,9 @@ def attach(
             driver = _create_driver(strategy, Progress(dispatcher, workers))
             cleanup.callback(driver.close)
             if _may_fall_back(strategy) and strategy.supports_elastic and not step_hooks.owns_step:
-                _add_fallback(driver)
+                from geartrain.attach.workers_fallback import choose_shield
+
+                dispatcher.shield = choose_shield(driver)
             _add_checkpoints(driver, scaler, checkpoint_dir, checkpoint_every, resume)
             job = AttachedJob(driver, scaler, cleanup.pop_all())
             cleanup.callback(job.close)
@@ -214,19 +216,6 @@ def attach_alone(model: nn.Module, optimizers: Sequence[Optimizer], strategy: St
     cleanup.callback(dispatcher.close)
     cleanup.callback(driver.close)
     return AttachedJob(driver, None, cleanup)
-
-
-def _add_fallback(driver: StepDriver) -> None:
-    ctx = driver.ctx
-    dispatcher = driver.dispatcher
-    if ctx.num_workers == 1:
-        from geartrain.attach.fallback import Fallback
-
-        dispatcher.shield = Fallback(driver)
-    elif ctx.elastic is not None and dispatcher.step_hooks.has_one_model and not is_sharded(driver.progress.model):
-        from geartrain.attach.workers_fallback import WorkersFallback
-
-        dispatcher.shield = WorkersFallback(driver)
 
 
 def _may_fall_back(strategy: Strategy) -> bool:

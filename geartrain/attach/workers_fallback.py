@@ -15,12 +15,21 @@ from geartrain.attach.alone import release_other_machines, say_why_alone
 from geartrain.attach.fallback import Fallback
 from geartrain.attach.shield import Shield
 from geartrain.attach.steps import StepDriver
+from geartrain.attach.wrappers.detection import is_sharded
 from geartrain.common.errors import describe_error
 from geartrain.common.torch_compat.optimizer_steps import tensor_norms
 from geartrain.core.gradients.buckets import trainable_parameters
 from geartrain.strategies.data_parallel.ddp import DDP
 
 _REPLICA_TOLERANCE = 1e-5  # different GPUs may round an update differently
+
+
+def choose_shield(driver: StepDriver) -> Shield:
+    """Return the one for a main node that may train alone. Several workers can only if each has the whole model."""
+    if driver.ctx.num_workers == 1:
+        return Fallback(driver)
+    has_replicas = driver.dispatcher.step_hooks.has_one_model and not is_sharded(driver.progress.model)
+    return WorkersFallback(driver) if has_replicas and driver.ctx.elastic is not None else Shield()
 
 
 class WorkersFallback(Fallback):
