@@ -3,6 +3,7 @@
 import os
 import pkgutil
 from pathlib import Path
+from statistics import fmean
 from unittest import mock
 
 import pytest
@@ -104,7 +105,8 @@ def test_a_library_trains_and_logs_as_always(train, job_server, workdir, tmp_pat
             weights = train(node, **({"logging_steps": 2} if train is with_trainer else {}))
         if train is with_trainer:
             return weights, [call.args[4]["loss"] for call in log.call_args_list if "loss" in call.args[4]]
-        return weights, [sum(float(call.args[1]) for call in log.call_args_list) / log.call_count]
+        _, values, batch_sizes = zip(*(call.args for call in log.call_args_list), strict=True)
+        return weights, [fmean(map(float, values), batch_sizes)]  # as Lightning averages an epoch
 
     def script(node):
         with failing("geartrain.elastic.rounds.NodeRounds.start_round", lambda: True):
