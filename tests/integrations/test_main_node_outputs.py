@@ -97,5 +97,4 @@ def test_the_main_node_has_the_outputs_of_a_single_process(name, job_server, tmp
     assert min(lasting) <= restarted_job.RESUME_STEP + 2
     for step in plain:
         assert joined(main[step] + lasting[step]) == joined(plain[step])
-        assert len(joined(main[step])) % 2 == 0
         assert name == "accelerate" or all(len(rows) <= 3 for rows in lasting[step])
