@@ -7,10 +7,10 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-import geartrain as gt
 from geartrain.common.job_record import JobSpec
 from geartrain.core.elastic import LoopSetup
 from geartrain.core.hooks import TrainingLoop
+from geartrain.strategies import parse
 from tests.elastic.late_node import LateNode
 from tests.elastic.memory import MemoryServer
 from tests.elastic.model_loop import ModelLoop
@@ -52,9 +52,10 @@ class LocalNode:
         self._on_step = on_step
         self._optimizer = create_optimizer(self.model)
         loop = TrainingLoop(model=self.model, optimizer=self._optimizer, batch_weight=lambda: self._fraction)
-        self.hooks = gt.strategies.parse(strategy).attach(ctx, loop)
+        self.hooks = parse(strategy).attach(ctx, loop)
         spec = JobSpec(strategy=strategy, batch=BATCH, steps=STEPS)
-        self.node.begin(ModelLoop(self.model), LoopSetup(model=self.model, optimizers=[self._optimizer], spec=spec))
+        setup = LoopSetup(model=self.model, optimizers=[self._optimizer], spec=spec, steps_per_round=PERIOD)
+        self.node.begin(ModelLoop(self.model), setup)
         self._future = in_thread(self._train)
 
     def _train(self):
