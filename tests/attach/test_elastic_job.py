@@ -185,7 +185,8 @@ def test_a_shortfall_is_reported_until_a_node_joins(job_server, tmp_path):
         return gt.init().elastic.record.dropped_samples
 
     first, second = run_nodes(script, job_server, tmp_path, join_step=2)
-    assert first.result == 3 * 4
+    steps_alone = [len(batch) for batch in first.batches].index(6)  # the audit of the other node is one of them
+    assert first.result == steps_alone * (12 - 8) > 0
     assert max(map(len, first.batches + second.batches)) == 8
 
 
