@@ -50,6 +50,8 @@ def describe_training(task: Task, *, seed: int, steps: int | None, builds_large_
     is_meta = any(parameter.is_meta for parameter in model.parameters())
     if is_meta and (is_small or (has_frozen and builds_large_model)):
         if not is_small or is_large_builtin(task, model):
+            if task.quantized and has_frozen and builds_large_model:  # a meta model may lack the packed shapes
+                model = initial_model(task, seed)
             recipe = _describe_settings(task, model, steps)
             if has_frozen and is_builtin(task) and should_load_lazily(task, model):
                 with lazy_model(cached_deferred_model(task, seed)) as model:
