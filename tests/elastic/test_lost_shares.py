@@ -4,6 +4,7 @@ import copy
 import gc
 import math
 import random
+import threading
 from dataclasses import dataclass
 
 import pytest
@@ -165,6 +166,7 @@ def test_the_main_node_computes_a_share_that_is_lost_rejected_or_skipped(fault, 
 
 def test_a_share_stays_owed_if_the_script_leaves_its_epoch_before_it_has_trained_on_it(monkeypatch):
     steps = []
+    has_main_gone_on = threading.Event()  # if it notices the loss earlier, it repeats the step, and owes nothing
 
     def batches_until_void(job, kind):
         loader = job.shard(DataLoader(range(SIZE), BATCH))
@@ -174,6 +176,10 @@ def test_a_share_stays_owed_if_the_script_leaves_its_epoch_before_it_has_trained
                 if epoch == 0 and shield.is_void and not shield.is_extra:
                     steps.append(job.step)
                     break
+                if job.is_main and job.step == 5:
+                    has_main_gone_on.set()
+                if not job.is_main and job.step == 4:
+                    assert has_main_gone_on.wait(PATIENCE)
                 yield epoch, rows, True
 
     monkeypatch.setitem(globals(), "batches_of", batches_until_void)
