@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import geartrain as gt
 from geartrain.attach.guards import misuse
 from tests.elastic.memory import MemoryServer
-from tests.elastic.test_node import PATIENCE, in_thread
+from tests.elastic.test_node import PATIENCE, in_thread, results_of
 from tests.trainer.example_loops import Unattached
 
 BATCH = 6
@@ -133,7 +133,7 @@ def run_job(kind, strategy, faults):
             return train(kind, attach, on_batch)
 
         futures = [in_thread(lambda each=each: run(*each)) for each in zip(contexts, [None, *faults], strict=True)]
-        main, *_ = [future.result(PATIENCE) for future in futures]
+        main, *_ = results_of(futures)
     return main, contexts[0].elastic.record
 
 
@@ -226,7 +226,7 @@ def test_a_checkpoint_keeps_the_shares_that_are_still_owed():
 
     with MemoryServer() as server:
         contexts = [server.create_context(min_nodes=3) for _ in range(3)]
-        saved, *_ = [future.result(PATIENCE) for future in [in_thread(lambda c=c: run(c, server)) for c in contexts]]
+        saved, *_ = results_of([in_thread(lambda c=c: run(c, server)) for c in contexts])
     assert saved[1]["job"]["lost_shares"]
     with MemoryServer() as server:
         assert run(server.create_context(), server, saved) == pytest.approx([1] * SIZE)
@@ -251,7 +251,7 @@ def test_a_loop_with_single_samples_gets_help_or_is_told_how(asks, caplog):
 
     with MemoryServer() as server:
         contexts = [server.create_context(min_nodes=2) for _ in range(2)]
-        num_batches, _ = [future.result(PATIENCE) for future in [in_thread(lambda c=c: run(c)) for c in contexts]]
+        num_batches, _ = results_of([in_thread(lambda c=c: run(c)) for c in contexts])
     assert (num_batches < 16) == asks
     assert caplog.text.count("if job.ends_step:") == (not asks)
 

@@ -4,7 +4,7 @@ import copy
 import gc
 import threading
 import time
-from concurrent.futures import Future
+from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -44,6 +44,14 @@ def in_thread(function):
 
     threading.Thread(target=run, daemon=True).start()
     return future
+
+
+def results_of(futures):
+    """Return their results. A node's error comes before the timeout of another node that waits for it."""
+    done, _ = wait(futures, PATIENCE, FIRST_EXCEPTION)
+    for future in done:
+        future.result()
+    return [future.result(0) for future in futures]
 
 
 def wait_until(condition):

@@ -78,9 +78,9 @@ class OwnGenerator:
         elif isinstance(generator, random.Random):
             generator.seed(seed)
         elif isinstance(generator, np.random.RandomState):
-            generator.set_state(type(bit_generator_of(generator))(seed).state)
+            generator.set_state(_seeded_state(bit_generator_of(generator), seed))
         else:
-            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+            generator.bit_generator.state = _seeded_state(generator.bit_generator, seed)
 
     def checksum(self) -> int:
         """Return 32 bits that depend on its state."""
@@ -100,6 +100,11 @@ def global_generators() -> list[OwnGenerator]:
 def bit_generator_of(generator: Any) -> Any:
     """Return the source of a NumPy generator's bits. Only the global `RandomState` has a public name for it."""
     return generator._bit_generator
+
+
+def _seeded_state(bits: Any, seed: int) -> Any:
+    original = getattr(bits, "original", bits)  # `constant_draws` may have put a stand-in in its place
+    return type(original)(seed).state
 
 
 def seed_generators(generators: Sequence[OwnGenerator], seed: int) -> None:

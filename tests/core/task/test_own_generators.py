@@ -123,3 +123,12 @@ def test_a_loop_that_waits_for_another_number_ends(monkeypatch):
             pass
     with fork_rng(0), constant_draws([]):
         assert 0 <= np.random.randint(1_200_000_000) < 1_200_000_000  # NumPy itself rejects the constant
+
+
+@pytest.mark.parametrize("kind", ["default_rng", "philox", "RandomState", "RandomState on PCG"])
+def test_a_generator_can_be_seeded_while_it_gives_constants(kind):
+    own, expected = OwnGenerator(KINDS[kind]()), OwnGenerator(KINDS[kind]())
+    with fork_rng(0), constant_draws([own]):
+        own.manual_seed(7)
+    expected.manual_seed(7)
+    assert own.checksum() == expected.checksum()
