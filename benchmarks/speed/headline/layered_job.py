@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 MEAN_TOKENS = 100
 NUM_LAYERS = 48
 COLUMNS = 256
+NUM_WINDOWS = 1024
 BACKWARD_FRACTION = 2 / 3
 POWERSGD_RANK = 4
 
@@ -44,13 +45,17 @@ class _Sleep(torch.autograd.Function):
 
 
 class LayeredModel(nn.Module):
-    """Takes `seconds` for each token. Its gradient is a mean over the samples, so that nodes can share a batch."""
+    """Takes `seconds` for each token. Its gradient is a mean over the samples, so that nodes can share a batch.
+
+    Each step has another window of the noise. A gradient that never changed would have values that always stay tiny,
+    and so would need more bits than a real one.
+    """
 
     def __init__(self, millions: float, seconds: float) -> None:
         super().__init__()
         rows = max(1, round(millions * 1e6 / NUM_LAYERS / COLUMNS))
         self.weights = nn.ParameterList(torch.zeros(rows, COLUMNS) for _ in range(NUM_LAYERS))
-        self.noise = torch.randn(rows, COLUMNS, generator=torch.Generator().manual_seed(0))
+        self.noise = torch.randn(rows * COLUMNS + NUM_WINDOWS, generator=torch.Generator().manual_seed(0))
         self.seconds = seconds
         self.due = 0.0
 
@@ -58,9 +63,11 @@ class LayeredModel(nn.Module):
         values, lengths = samples.unbind(1)
         seconds = self.seconds * lengths.sum().item()
         time.sleep((1 - BACKWARD_FRACTION) * seconds)
-        value = values.mean().requires_grad_()
+        start = int(values[0]) % NUM_WINDOWS
+        noise = self.noise[start : start - NUM_WINDOWS].view(-1, COLUMNS)
+        value = values.frac().mean().requires_grad_()
         for weight in self.weights:
-            value = _Sleep.apply(value, weight, self.noise, self, BACKWARD_FRACTION * seconds / NUM_LAYERS)
+            value = _Sleep.apply(value, weight, noise, self, BACKWARD_FRACTION * seconds / NUM_LAYERS)
         self.due = time.monotonic()
         return value
 
@@ -79,10 +86,11 @@ class OpaqueSamples(Dataset):
 
 
 def create_loader(options: argparse.Namespace) -> DataLoader:
-    """A sample's tokens all have one value. Their number is log-normal, and cut at four times its median."""
+    """A sample's tokens are all its step plus a fraction. Their number is log-normal, and cut at 4 times its median."""
     count = options.steps * options.accumulate * options.batch
     generator = torch.Generator().manual_seed(0)
-    values = torch.rand(count, generator=generator)
+    steps = torch.arange(count) // (options.accumulate * options.batch)
+    values = steps + 0.99 * torch.rand(count, generator=generator)
     lengths = (options.sigma * torch.randn(count, generator=generator)).exp().clamp(max=4)
     lengths = (MEAN_TOKENS * lengths / lengths.mean()).round().clamp(min=1).int().tolist()
     samples = [value.expand(length) for value, length in zip(values, lengths, strict=True)]

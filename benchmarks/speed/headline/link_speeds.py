@@ -31,7 +31,7 @@ HOOKS = ("exact", "float16", "powersgd")
 BUCKET_MEGABYTES = (1, 3, 25)
 STEPS = 160
 """The step time is that of the second half, which is after the first 60 steps, in which `auto` never looks ahead."""
-PYTORCH_STEPS = 20
+PYTORCH_STEPS = 12
 
 _GEARTRAIN = [sys.executable, "-m", "geartrain"]
 _MAX_SECONDS = 1200
