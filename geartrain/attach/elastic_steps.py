@@ -19,6 +19,7 @@ from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.position import reseed
 from geartrain.attach.data.work_split import BatchShare, StepDivision
 from geartrain.attach.elastic.device_room import check_room_for_buffers
+from geartrain.attach.elastic.early_writes import EarlyWrites
 from geartrain.attach.elastic.main_script import LoopEvaluation, MainScript
 from geartrain.attach.elastic.recipe import LoopRecipe
 from geartrain.attach.elastic.script_loop import ScriptLoop
@@ -34,7 +35,6 @@ from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Assignment
 from geartrain.core.strategy import Strategy, unsupported_strategy_error
-from geartrain.core.task.moved_state import MovedState
 from geartrain.elastic.record_shares import may_divide_microbatches, min_divided_share, would_gain_without_counting
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class ElasticSteps:
         self._saved_node_state: dict[str, Any] = {}
         self._whole_step = progress.whole_batch()  # the open step as one share, divided as the members' shares are
         self._last_share = self._whole_step
-        self._moved_state = MovedState(progress.model)
+        self._early_writes = EarlyWrites(progress)
         self._remembered_step: OpenStep | None = None
         self._has_begun = False
         self._has_joined = False
@@ -114,12 +114,12 @@ class ElasticSteps:
         # A library repeats only the passes of a void step, and not the hooks before them.
         if self._progress.plan.is_under_library and self._remembered_step is not self._progress.open_step:
             self._remembered_step = self._progress.open_step
-            self._remember_moved_state()
+            self._remember_state()
         return (self._smaller_passes or self._dispatcher.shield).around_passes()
 
-    def _remember_moved_state(self) -> None:
+    def _remember_state(self) -> None:
         record = self._node.record
-        self._moved_state.remember(() if record is None or self._node.is_solo else record.sharing.moved_tensors)
+        self._early_writes.remember(None if record is None or self._node.is_solo else record.sharing)
 
     # --- before the first step ---
 
@@ -175,8 +175,6 @@ class ElasticSteps:
         if self._dispatcher.is_solo and not (self._node.is_solo or progress.plan.is_under_library):
             check_room_for_buffers(self._dispatcher.parameters)
         self._dispatcher.set_solo(self._node.is_solo)
-        if not progress.plan.is_under_library:
-            self._remember_moved_state()
         self._last_share = self._share_of_new_step(assignment)
         return self._last_share
 
@@ -217,7 +215,7 @@ class ElasticSteps:
 
         def renew_share() -> bool:
             self._dispatcher.discard_step()
-            self._moved_state.restore()
+            self._early_writes.undo()
             step.share = self._take(self._node.repeat_step())
             step.work = StepWork()
             return True
@@ -233,9 +231,9 @@ class ElasticSteps:
 
     def make_up_lost_shares(self, load: Callable[[PastShare], tuple[StepWork, Any]]) -> Iterator[Any]:
         for item in self._loop.owed.compute(load):
-            self._remember_moved_state()
+            self._remember_state()
             yield item
-            self._moved_state.restore()
+            self._early_writes.undo()
             self._dispatcher.restart_timer()
 
     def _share(self, record: JobRecord, positions: range, *, is_whole: bool) -> BatchShare:
@@ -296,6 +294,9 @@ class ElasticSteps:
 
     def count_work(self, work: StepWork, replaced: StepWork) -> None:
         self._loop.count_work(work, replaced)
+        # Not when the step opens, since the script's code for the start of an epoch runs after that, and only once.
+        if self._node.is_step_timed and not self._progress.plan.is_under_library:
+            self._remember_state()
         if self._node.is_main and not self._node.is_solo:
             self._loop.owed.remember(PastShare(number=self._node.step, share=self._whole_step, batches=work.batches))
 

@@ -53,6 +53,10 @@ class LoopSchedules:
             if not isinstance(scheduler, ReduceLROnPlateau):
                 scheduler.step()
 
+    def step_counts(self) -> list[int | None]:
+        """Return how often each scheduler has stepped, if it says so."""
+        return [getattr(unwrap_scheduler(each), "last_epoch", None) for each in self.schedulers]
+
     def copy(self) -> Schedules:
         """Return a copy that later steps do not change."""
         states = [_copy_state(scheduler.state_dict()) for scheduler in self.schedulers]

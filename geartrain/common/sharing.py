@@ -46,6 +46,7 @@ class Sharing:
         summed_values: The names of those that the loop tracks and whose parts add up, unlike those of a mean.
         sets_options_late: Whether nodes have set other learning rates between backward and the update.
         writes_in_each_pass: Whether each micro-batch moves the model's state, so that all nodes must run all of them.
+        writes_attached_early: Whether a step changes an attached object before its last backward pass has ended.
         moved_tensors: Identifies the model's tensors that a step writes besides its update; see `MovedState`.
     """
 
@@ -57,6 +58,7 @@ class Sharing:
     summed_values: tuple[str, ...] = ()
     sets_options_late: bool = False
     writes_in_each_pass: bool = False
+    writes_attached_early: bool = False
     moved_tensors: tuple[int, ...] = ()
 
     @property
@@ -78,6 +80,7 @@ class Sharing:
             summed_values=tuple(sorted({*self.summed_values, *other.summed_values})),
             sets_options_late=self.sets_options_late or other.sets_options_late,
             writes_in_each_pass=self.writes_in_each_pass or other.writes_in_each_pass,
+            writes_attached_early=self.writes_attached_early or other.writes_attached_early,
             moved_tensors=tuple(sorted({*self.moved_tensors, *other.moved_tensors})),
         )
 

@@ -6,6 +6,7 @@ import math
 import random
 import threading
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 import torch
@@ -199,6 +200,46 @@ def test_each_sample_is_trained_once_per_epoch_after_random_faults(seed):
     kinds = ["kill", "skip"] if kind == "scaler" else ["kill", "nan", "skip"]  # a scaler takes a NaN for an overflow
     faults = [Fault(draw.choice(kinds), draw.randrange(1, num_steps)) for _ in range(2)]
     check(kind, draw.choice(["ddp", LOOK_AHEAD]), faults)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD])
+def test_what_a_repeated_step_writes_before_backward_moves_once(strategy):
+    def run(attach, on_step=lambda job: None):
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        counter = nn.Module()
+        counter.register_buffer("value", torch.zeros(()))
+        job = attach(model, optimizer, schedulers=[scheduler], state=[counter])
+        loader = job.shard(DataLoader(range(SIZE), BATCH))
+        optimizer.step()  # the scheduler would warn otherwise
+        for epoch in job.epochs(EPOCHS):
+            counter.value += 100 * epoch
+            for rows in loader:
+                if on_step(job) is Killed:
+                    return job.close()
+                counter.value += 1
+                scheduler.step()
+                optimizer.zero_grad()
+                model(epoch, rows).backward()
+                optimizer.step()
+        job.finish()
+        return counter.value.item(), scheduler.last_epoch, scheduler.get_last_lr()
+
+    def run_node(ctx, fails_at):
+        def on_step(job):
+            if not job.driver.dispatcher.shield.is_extra:
+                go_on_with_equal_shares(ctx)
+                if job.step == fails_at:
+                    server.transports[ctx.elastic.id].is_connected = False
+                    return Killed
+
+        return run(partial(gt.attach, strategy=strategy, ctx=ctx, checkpoint_every=0), on_step)
+
+    with MemoryServer() as server:
+        nodes = [(server.create_context(min_nodes=3), step) for step in (None, 4, SIZE // BATCH)]
+        result, *_ = results_of([in_thread(partial(run_node, *each)) for each in nodes])
+    assert result == run(Unattached)
 
 
 def test_a_checkpoint_keeps_the_shares_that_are_still_owed():

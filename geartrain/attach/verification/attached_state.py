@@ -13,7 +13,6 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.attach.progress import Progress
-from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.common.torch_compat import tree_leaves, without_dispatch_modes
 from geartrain.core.task.verification.fields import Fields, summarize_fields
 
@@ -29,6 +28,7 @@ class LeftStates:
         self._progress = progress
         self._last: list[Fields] = []
         self._data_dependent: set[int] = set()  # indices of the objects
+        self._loaded: list[Fields] = []
         self._passes: list[list[Any]] = []
         self.states: list[list[Any]] = []
 
@@ -43,8 +43,11 @@ class LeftStates:
 
     def note_pass(self) -> None:
         """Call before each backward pass of one trial, which has begun with `displaced`."""
-        schedulers = map(unwrap_scheduler, self._progress.schedules.schedulers)
-        self._passes.append([*self._summarize(), *(getattr(each, "last_epoch", None) for each in schedulers)])
+        self._passes.append([*self._summarize(), *self._progress.schedules.step_counts()])
+
+    def is_written_early(self) -> bool:
+        """Return whether an object has changed between `load` and the last call of `note_pass`."""
+        return bool(self._passes) and self._passes[-1][: len(self._loaded)] != self._loaded
 
     def written_between_passes(self) -> str | None:
         """Return the name of an object besides a meter that has changed between the calls of `note_pass`."""
@@ -66,6 +69,7 @@ class LeftStates:
         """Call at the start of a trial, with one of `states` or with `displaced`."""
         for item, item_state in zip(self._progress.extra_state, copy.deepcopy(state), strict=True):
             item.load_state_dict(item_state)
+        self._loaded = self._summarize()
 
     def _state(self) -> list[Any]:
         return [item.state_dict() for item in self._progress.extra_state]

@@ -170,8 +170,8 @@ class Verifier(LoopObserver):
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
         if found.division is not Division.NOTHING and len(self._left_states.states) == 2:
             found = found.narrow((yield from self._compare_left_states()))
-        if found.division is not Division.NOTHING and (name := (yield from self._find_moving_state())):
-            found = with_all_passes(found, name)
+        if found.division is not Division.NOTHING:
+            found = yield from self._with_moving_state(found)
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
@@ -195,14 +195,17 @@ class Verifier(LoopObserver):
         reason = "each step writes values from its batch into the attached state, on which later losses depend"
         return Sharing(division=Division.NOTHING, reason=reason)
 
-    def _find_moving_state(self) -> Generator[Trial, StepOutcome, str | None]:
+    def _with_moving_state(self, found: Sharing) -> Generator[Trial, StepOutcome, Sharing]:
         assert self._whole is not None, "a trial has had a gradient"
-        if len(self._whole.batches) == 1 or not (self._progress.extra_state or self._progress.schedules.schedulers):
-            return None
+        has_several_passes = len(self._whole.batches) > 1
+        if not (self._progress.extra_state or (has_several_passes and self._progress.schedules.schedulers)):
+            return found
         self._displaced = Trial(batches=self._whole.batches)
         self._first_states[self._displaced] = self._left_states.displaced()
         yield self._displaced
-        return self._left_states.written_between_passes()
+        found = replace(found, writes_attached_early=self._left_states.is_written_early())
+        name = self._left_states.written_between_passes() if has_several_passes else None
+        return found if name is None else with_all_passes(found, name)
 
     def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
         assert data.source is not None, "trials come from a loader"
