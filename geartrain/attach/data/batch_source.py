@@ -238,10 +238,18 @@ class BatchSource:
             finally:
                 self._set_order(previous)
 
+    @contextmanager
+    def reading_in(self, order: SampleOrder, seed: int) -> Iterator[None]:
+        """Like `_using`, but a generator that is in the state of `order` advances, as with the plain loader."""
+        before = list(order)
+        with self._using(order, seed):
+            yield
+        for generator, old, new in zip(self.generators, before, order, strict=False):
+            if torch.equal(generator.get_state(), old.cpu()):
+                generator.set_state(new)
+
     def read_epoch(self, epoch: int, order: SampleOrder | None, *, is_first: bool = True) -> Iterator[StepSamples]:
         """Yield an epoch's steps. With an `order`, the script's own random numbers do not matter.
-
-        A generator that is in the state of `order` advances, as it would with the plain loader.
 
         Args:
             is_first: Whether this is the job's first epoch.
@@ -263,13 +271,8 @@ class BatchSource:
         def read_step() -> list[Sequence[Any]]:
             if order is None or next(numbers) in quiet_steps:
                 return list(itertools.islice(batches, self.batches_per_step))
-            before = list(state)
-            with self._using(state, next(seeds)):
-                step = list(itertools.islice(batches, self.batches_per_step))
-            for generator, old, new in zip(self.generators, before, state, strict=False):
-                if torch.equal(generator.get_state(), old.cpu()):
-                    generator.set_state(new)
-            return step
+            with self.reading_in(state, next(seeds)):
+                return list(itertools.islice(batches, self.batches_per_step))
 
         current = read_step()
         if not current:

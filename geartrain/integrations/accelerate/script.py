@@ -10,7 +10,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from geartrain.attach.alone import continue_alone, refuse_sharing, say_why_alone
 from geartrain.attach.attach import resolve_strategy
-from geartrain.attach.data.batch_source import BatchSource
+from geartrain.attach.data.batch_source import BatchSource, order_checksum
 from geartrain.attach.pool_script import has_open_job, is_started_by_join
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.common.errors import StrategyError
@@ -120,6 +120,8 @@ class AccelerateScript:
             source = BatchSource(started.loader, 1)
             started.order = source.current_order()
             started.sampler = source.follow_sampler()
+            if source.is_stream:
+                batches = self._as_the_job_reads(batches, source, list(started.order))
         except Exception as error:  # it may be a loader for evaluation
             started.order = error
         if self._logs is not None and self._first_steps is not None and self._first_steps.loader is started.loader:
@@ -143,6 +145,18 @@ class AccelerateScript:
         loader.end()
         self._place = _place_of_callers(shared.loop.code)
         yield from shared.batches()
+
+    def _as_the_job_reads(self, batches: Any, source: BatchSource, order: list[Tensor]) -> Generator[Any, None, None]:
+        """The job reads this epoch again, and skips these rows. So they must not depend on what the loop draws."""
+        seeds = itertools.count(order_checksum(order))
+        with closing(batches):
+            while self._stage is _ScriptStage.WATCHING:
+                with source.reading_in(order, next(seeds)):
+                    taken = list(itertools.islice(batches, 1))
+                if not taken:
+                    return
+                yield taken.pop()
+            yield from batches
 
     def _take_over(self, started: LoaderPass, loader: Any) -> SharedLoop | None:
         first = self._first_steps
