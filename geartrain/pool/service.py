@@ -15,15 +15,17 @@ from platformdirs.unix import Unix
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.output_files import wrap_write_errors
 from geartrain.network.connection import InviteRejectedError, InviteRevokedError, connect
+from geartrain.network.direct_links import DIRECT_LINKS_VARIABLE
 from geartrain.network.discovery import DISCOVERY_VARIABLE
 from geartrain.network.invite import Invite
 from geartrain.pool.server import POOL_VARIABLE, pool_folder
 from geartrain.pool.wsl import is_wsl
 
-# A unit inherits nothing from the shell. These decide what a script finds, and hold no secrets.
+# A unit inherits nothing from the shell. These decide what a script finds and where it listens, and hold no secrets.
 _KEPT_VARIABLES = (
     *("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "VIRTUAL_ENV", "CONDA_PREFIX"),
-    *("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "HF_HOME", "XDG_CACHE_HOME", DISCOVERY_VARIABLE),
+    *("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "HF_HOME", "XDG_CACHE_HOME"),
+    *(DISCOVERY_VARIABLE, DIRECT_LINKS_VARIABLE),
 )
 _TIMEOUT_SECONDS = 120
 
