@@ -6,7 +6,7 @@ The job decides who trains which samples and where it pauses, so the plain loop 
 import gc
 import math
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -33,7 +33,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.comm.gradients import plain_look_ahead as plain
 from tests.elastic.memory import MemoryServer
 from tests.elastic.standby import standby_by_steps
-from tests.elastic.test_node import PATIENCE, in_thread, wait_until
+from tests.elastic.test_node import PATIENCE, in_thread, results_of, wait_until
 from tests.script_nodes import is_extra_step
 from tests.trainer import shared_job
 from tests.trainer.shared_job import BATCH, LENGTHS, SIZE
@@ -293,8 +293,7 @@ class Job:
             mock.patch.object(NodeRounds, "_commit_round", commit_and_note),
         ):
             self.nodes = [node_class(self, plan) for plan in plans]
-            for future in [in_thread(node.run) for node in self.nodes]:
-                future.result(PATIENCE)
+            results_of([in_thread(node.run) for node in self.nodes])
         self.main = self.nodes[0]
         self.record = self.main.ctx.elastic.record
         self.steps = [self._contributions(step, record) for step, record in sorted(self._records.items())]
@@ -323,7 +322,9 @@ class Job:
             if not node.has_failed:
                 torch.testing.assert_close(list(node.model.parameters()), expected, rtol=0, atol=1e-6)
         trained = [[int(row) for _, (own, _, *rest) in step.values() for row in chain(own, *rest)] for step in steps]
-        assert all(len(set(indices)) == len(indices) for indices in trained)
+        assert all(len(set(own.tolist())) == len(own) for step in steps for _, (own, *_) in step.values())
+        # A step may have a row twice, if it makes up for a share of the epoch before.
+        assert max(Counter(chain(*trained)).values()) <= STEPS // STEPS_PER_EPOCH
         assert self.record.dropped_samples == STEPS * BATCH - sum(map(len, trained))
 
 
