@@ -73,7 +73,7 @@ class GeartrainStrategy(MpsCapableStrategy):
         skip_unused: Like DDP's `find_unused_parameters`; see `geartrain.attach`.
         local_data: In an elastic job, each node has its own dataset, and counts by its size.
         coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
-            By default, such a loss raises in its first steps.
+            By default, the split test of an elastic job finds that out.
         process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
 
     Raises:

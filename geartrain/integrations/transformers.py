@@ -78,7 +78,7 @@ class GeartrainTrainer(Trainer):
         skip_unused: Like `ddp_find_unused_parameters`; see `geartrain.attach`.
         local_data: In an elastic job, each node has its own dataset, and counts by its size. Requires `max_steps`.
         coupled_loss: The loss compares the samples of a batch, as with in-batch negatives, so nodes take whole batches.
-            The default is True for sentence-transformers. Otherwise, such a loss raises in its first steps.
+            The default is True for sentence-transformers. Otherwise, the split test of an elastic job finds that out.
 
     Raises:
         StrategyError: For a non-attachable strategy, FSDP, DeepSpeed or `auto_find_batch_size`.
