@@ -101,6 +101,13 @@ def create_loader(options: argparse.Namespace) -> DataLoader:
     return DataLoader(OpaqueSamples(samples) if options.hides_lengths else samples, options.batch, collate_fn=collate)
 
 
+def serial_powersgd_hook(state, bucket):  # DDP rejects annotations that are strings
+    """Under gloo, PowerSGD deadlocks with two buckets in flight. Waiting delays no layer, since those are due anyway."""
+    future = powerSGD_hook(state, bucket)
+    future.wait()
+    return future
+
+
 def wrap_in_ddp(model: nn.Module, options: argparse.Namespace) -> nn.Module:
     os.environ["GLOO_SOCKET_IFNAME"] = "wan"
     store = Path("store").resolve().as_uri()
@@ -111,7 +118,7 @@ def wrap_in_ddp(model: nn.Module, options: argparse.Namespace) -> nn.Module:
     if options.method == "float16":
         wrapped.register_comm_hook(None, fp16_compress_hook)
     elif options.method == "powersgd":
-        wrapped.register_comm_hook(PowerSGDState(None, POWERSGD_RANK, start_powerSGD_iter=2), powerSGD_hook)
+        wrapped.register_comm_hook(PowerSGDState(None, POWERSGD_RANK, start_powerSGD_iter=2), serial_powersgd_hook)
     return wrapped
 
 
