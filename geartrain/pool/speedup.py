@@ -14,7 +14,9 @@ _MIN_TIMINGS = 4
 _MAX_ERROR = 0.05
 _STANDARD_ERRORS = 3  # There may be only a few timings.
 _PAUSE_FACTOR = 3
-_LAUNCH_SECONDS = 1.0  # about what `run` adds before and after the script
+_LAUNCH_SECONDS = 1.0  # about what `run` takes before it starts the script
+_ADDED_SECONDS = (1.5, 7.0)
+"""The range of what a job adds to the script outside its steps: imports, the wait for starting nodes, and the end."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +79,7 @@ class SpeedupMeter:
         self._is_shared = has_others
 
     def describe(self, total_seconds: float) -> str | None:
-        """Return the result for a command that has taken `total_seconds`, or None if it has not trained."""
+        """Return the result for a script that has taken `total_seconds`, or None if it has not trained."""
         record = self._previous
         if record is None or record.num_commits == 0:
             return None
@@ -93,22 +95,24 @@ class SpeedupMeter:
         pauses = sum(
             pause for pause, each in zip(_pauses(self._shared), self._shared, strict=True) if not each.has_event
         )
+        most_rest, least_rest = (max(0.0, rest - seconds) for seconds in _ADDED_SECONDS)
+        command_seconds = total_seconds + _LAUNCH_SECONDS
         timed = self._step_seconds_alone()
         if timed is None:
             unknown = f"the speedup is unknown, since {name} was hardly timed alone"
             predicted = compute_seconds(record, [record.main])  # which flatters the other machines
             if predicted is None:
                 return f"{unknown} ({took})"
-            most = (rest + pauses + steps * predicted) / total_seconds
+            most = (most_rest + pauses + steps * predicted) / command_seconds
             if most < 1 - _MAX_ERROR:
                 return f"probably slower than {name} alone ({took})"
             return f"{unknown} ({took}; probably at most {most:.1f} times as fast)"
 
         step, error = timed
-        low = max(0.0, rest - _LAUNCH_SECONDS + steps * (step - error)) / total_seconds
-        high = (rest + pauses + steps * (step + error)) / total_seconds
+        low = max(0.0, least_rest + steps * (step - error)) / command_seconds
+        high = (most_rest + pauses + steps * (step + error)) / command_seconds
         middle = (low + high) / 2
-        instead = f"{took} instead of {format_duration(middle * total_seconds)}"
+        instead = f"{took} instead of {format_duration(middle * command_seconds)}"
         for digits in (1, 2):
             if (1 - _MAX_ERROR) * high <= round(middle, digits) <= (1 + _MAX_ERROR) * low:
                 if high < 1:

@@ -11,6 +11,7 @@ from geartrain.pool.speedup import SpeedupMeter
 MAIN = Member(id="a", name="desktop", speed=16)
 OTHER = Member(id="b", name="laptop")
 START_SECONDS = 20
+LAUNCH_SECONDS = 1
 
 
 def describe(*phases):
@@ -33,8 +34,8 @@ def describe(*phases):
 @pytest.mark.parametrize(
     ("phases", "verdict"),
     [
-        ([(10, 1, False), (100, 0.5, True)], "1.6 times as fast as desktop alone"),  # 130 s against 80 s
-        ([(2, 9, False), (8, 1, False), (100, 1, True)], "not clearly"),  # warming up is not the speed alone
+        ([(10, 1, False), (100, 0.5, True)], "1.55 times as fast as desktop alone"),  # 126 s against 81 s
+        ([(2, 9, False), (8, 1, False), (100, 0.95, True)], "not clearly"),  # warming up is not the speed alone
         ([(10, 1, False), (1, 90, True), (100, 0.5, True)], "slower"),  # the pause for joining counts
         ([(4, 1, False), (6, 2, False), (100, 1, True)], "is unknown"),  # the steps alone are too uneven
         ([(10, 1, False), (100, 2, True)], "slower"),
@@ -61,7 +62,9 @@ def test_a_figure_is_within_five_percent_of_the_true_speedup():
             (1, each if step < num_alone else each / speedup, step >= num_alone) for step, each in enumerate(times)
         ]
         phases[150] = (1, phases[150][1] + evaluation + stall, True)
-        true = (START_SECONDS + sum(times) + evaluation) / (START_SECONDS + sum(seconds for _, seconds, _ in phases))
+        own_start = START_SECONDS - chance.uniform(1.5, 7)  # the rest of that time is the job's
+        command = LAUNCH_SECONDS + START_SECONDS + sum(seconds for _, seconds, _ in phases)
+        true = (own_start + sum(times) + evaluation) / command
         verdict = describe(*phases)
         if figure := re.match(r"([\d.]+) times as fast", verdict):
             num_figures += 1

@@ -102,7 +102,7 @@ def create_loader(options: argparse.Namespace) -> DataLoader:
 
 
 def serial_powersgd_hook(state, bucket):  # DDP rejects annotations that are strings
-    """Under gloo, PowerSGD deadlocks with two buckets in flight. Waiting delays no layer, since those are due anyway."""
+    """Under gloo, PowerSGD deadlocks with two buckets in flight. Waiting does not change when a layer is due."""
     future = powerSGD_hook(state, bucket)
     future.wait()
     return future
