@@ -36,7 +36,7 @@ CLUSTER_TABLES = {
 def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     """Return the up-to-date text of the pages with these lists."""
     contents = {
-        "README.md": summarize_headline(),
+        "README.md": summarize_link_speeds(),
         "reference/errors.md": list_errors(),
         "reference/tasks.md": list_tasks(),
         "reference/clusters.md": list_clusters(),
@@ -45,15 +45,17 @@ def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     return {page: replace_block(pages[page], content) for page, content in contents.items()}
 
 
-def summarize_headline() -> str:
-    """Return each method's speedup in the three tables of the benchmark `headline`, and its loss in the first."""
-    published = dict(REGION.findall((ROOT / "benchmarks/RESULTS.md").read_text(encoding="utf-8")))["headline"]
+def summarize_link_speeds() -> str:
+    """Return each method's speedup on two nodes in the benchmark `link-speeds`."""
+    published = dict(REGION.findall((ROOT / "benchmarks/RESULTS.md").read_text(encoding="utf-8")))["link-speeds"]
     rows = []
-    for method in ("geartrain", "hivemind", "DDP with PowerSGD", "PyTorch DDP"):
-        runs = [line.strip("| ").split(" | ") for line in published.splitlines() if line.startswith(f"| {method} |")]
-        speedups = [speedup + ("*" if "extrapolated" in seconds else "") for _, seconds, speedup, *_ in runs]
-        rows.append((method, *speedups, runs[0][-1]))
-    return format_table(Header("method", "equal node", "half as fast", "down 25 % of the run", "final loss"), rows)
+    for line in [line for line in published.splitlines() if line.startswith("|")][2:]:
+        size, mbit, nodes, alone, exact, float16, powersgd, ours, _ = line.replace(",", "").strip("| ").split(" | ")
+        if nodes == "2":
+            speedups = [f"{int(alone) / int(each):.2f}" for each in (ours, exact, float16, powersgd)]
+            rows.append((size, alone, mbit, *speedups))
+    header = Header("weights", "step alone, ms", "link, Mbit/s", "geartrain", "DDP", "with float16", "with PowerSGD")
+    return format_table(header, rows)
 
 
 def describe_class(kind: type) -> str:

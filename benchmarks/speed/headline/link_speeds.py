@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, astuple, dataclass, replace
-from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -216,26 +215,25 @@ class _Runs:
 def step_times(quick: bool) -> Outputs:
     settings = [LinkSetting(millions=1, seconds=0.3, mbit=50)] if quick else SETTINGS
     steps, pytorch_steps = (40, 6) if quick else (STEPS, PYTORCH_STEPS)
-    variants = list(product(HOOKS, BUCKET_MEGABYTES[-1:] if quick else BUCKET_MEGABYTES))
+    bucket_sizes = BUCKET_MEGABYTES[-1:] if quick else BUCKET_MEGABYTES
     runs = _Runs(is_check=quick)
     costs = []
     yield Header(
-        "parameters", "link, Mbit/s", "nodes", "one node, ms", "exact DDP", "best DDP", "its hook", "geartrain", "with"
+        "parameters", "link, Mbit/s", "nodes", "one node, ms", "exact DDP", "float16", "PowerSGD", "geartrain", "with"
     )
     for setting in settings:
         alone = runs.alone(setting, pytorch_steps)
-        ddp = {variant: runs.pytorch(setting, pytorch_steps, *variant) for variant in variants}
-        exact = min((timing for (hook, _), timing in ddp.items() if hook == "exact"), key=lambda timing: timing.step)
-        hook, megabytes = min(ddp, key=lambda variant: ddp[variant].step)
+        ddp = {}
+        for hook in HOOKS:
+            timings = [runs.pytorch(setting, pytorch_steps, hook, megabytes) for megabytes in bucket_sizes]
+            ddp[hook] = min(timings, key=lambda timing: timing.step)
         ours = runs.geartrain(setting, steps)
-        costs.append([(timing.cpu - alone.cpu) / setting.gigabytes for timing in (exact, ours)])
+        costs.append([(timing.cpu - alone.cpu) / setting.gigabytes for timing in (ddp["exact"], ours)])
         yield (
             f"{setting.millions:g}M",
             setting.mbit,
             setting.nodes,
-            *(f"{1000 * timing.step:.0f}" for timing in (alone, exact, ddp[hook, megabytes])),
-            f"{hook}, {megabytes} MB",
-            f"{1000 * ours.step:.0f}",
+            *(f"{1000 * timing.step:.0f}" for timing in (alone, *ddp.values(), ours)),
             f"`{ours.exchange}`",
         )
     yield (
@@ -250,10 +248,10 @@ def speedups(quick: bool) -> Outputs:
     work = {"all at once": all_at_once} if quick else WORK
     steps = 100 if quick else STEPS  # a node's first tests take about 20 of its steps
     runs = _Runs(is_check=quick)
-    yield Header("work", "DDP's steps", "geartrain's steps", "its whole command", "its last line")
+    yield Header("work", "DDP's steps", "geartrain's steps", "its whole command")
     for name, setting in work.items():
         alone = runs.alone(setting, steps)
         ddp = runs.pytorch(setting, steps, megabytes=min(BUCKET_MEGABYTES))
         ours = runs.geartrain(setting, steps)
         ratios = (alone.step / ddp.step, alone.step / ours.step, alone.command / ours.command)
-        yield name, *(f"{ratio:.2f}" for ratio in ratios), ours.log.splitlines()[-1].removeprefix("geartrain: ")
+        yield name, *(f"{ratio:.2f}" for ratio in ratios)
