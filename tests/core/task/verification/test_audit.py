@@ -3,6 +3,7 @@
 import collections
 import dataclasses
 import warnings
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ from geartrain.core.task.verification.fields import (
 )
 from geartrain.core.task.verification.noise import PortableNoise
 from geartrain.core.task.verification.rehearsal import Conditions, WatchedStep
+from geartrain.core.task.verification.spill import SavedTensors
 from tests.fake_cuda.processes import with_fake_gpu
 
 
@@ -146,7 +148,9 @@ def test_a_compiled_model_that_does_not_fit_eagerly_moves_what_it_has_saved_to_t
 
         model = nn.Linear(4, 4).cuda()
         expected = run(model)
-        with SmallCard(), pytest.raises(torch.OutOfMemoryError):
+        # An earlier test may have imported the compiler, and then an eager model spills too.
+        without_spilling = mock.patch.object(SavedTensors, "spill", return_value=False)
+        with SmallCard(), without_spilling, pytest.raises(torch.OutOfMemoryError):
             run(model)
         with SmallCard():
             return expected, run(torch.compile(model))
