@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
+from geartrain.core.task import own_generators
 from geartrain.core.trace.rank_log import RankLog
 from geartrain.elastic.heartbeat import read_presences, read_records
 from geartrain.elastic.node import Node
@@ -42,6 +43,8 @@ class MemoryServer(ExitStack):
 
     def __enter__(self):
         self.enter_context(mock.patch.dict(os.environ, LOOPBACK_ENV))
+        # A test's variables lead to pytest's whole session, which each extra step would search for generators.
+        self.enter_context(mock.patch.object(own_generators, "_MAX_OBJECTS", 1000))
         self.enter_context(temporary_process_groups())
         dist.init_process_group("gloo", store=make_local_store(), rank=0, world_size=1)
         thread = threading.Thread(target=self._deliver_frames, daemon=True)
