@@ -80,6 +80,7 @@ class HelperNode:
         last_line = text.splitlines()[-1].strip() if text else "no output"
         problem = (errors[-1] if errors else f"exit code {code}, after: {last_line}")[: MAX_ERROR_LENGTH - 170]
         if "No module named" in problem:
+            problem = problem.removeprefix("ModuleNotFoundError: ")
             program = _local_command(manifest.command)[0]
             if is_python(program):
                 return f"{problem}\n  install it on that machine, for {program}"

@@ -218,4 +218,4 @@ def test_advice_for_a_missing_package_names_the_environment_of_the_command(tmp_p
     error = "ModuleNotFoundError: No module named 'trl'"
     node = HelperNode(JobFolder(tmp_path, Manifest(command=(program,), files={})), tmp_path / "node.log")
     node.log.write_text(error)
-    assert node.describe_failure(1) == f"{error}\n  {advice}"
+    assert node.describe_failure(1) == f"No module named 'trl'\n  {advice}"
