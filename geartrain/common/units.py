@@ -137,7 +137,7 @@ class Quantity:
             raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         if not isinstance(text, str):
             raise UnitError(f"{text!r} has no unit. {self._format_hint()}")
-        match = _QUANTITY_PATTERN.fullmatch(text)
+        match = _QUANTITY_PATTERN.fullmatch(" ".join(text.split()))  # web pages put a no-break space before a unit
         if not match:
             raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         sign, digits, exponent, unit = match.groups()

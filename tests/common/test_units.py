@@ -30,6 +30,8 @@ def valid_values(quantity):
         ("8 kbit/s", 1000),
         ("8 bit/s", 1),
         (" 2.5e-1 kB/s ", 250),
+        ("100\u00a0Mbit/s", 12.5e6),
+        ("100\u202fMbit/s\u00a0", 12.5e6),
     ],
 )
 def test_parse_bandwidth(text, value):
