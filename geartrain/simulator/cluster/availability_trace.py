@@ -69,6 +69,8 @@ def parse_availability(text: str, location: str, cluster: Cluster) -> list[Injec
             rows.append(row)
     except (ValueError, UnknownNameError, csv.Error) as error:
         raise ClusterError(f"{location}, row {number}: {error}") from error
+    if not rows_by_node:  # as after a failed export; every node would silently be available
+        raise ClusterError(f"{location} has no rows below its header")
 
     events = []
     for node, rows in rows_by_node.items():

@@ -87,6 +87,11 @@ def test_trace_as_a_spreadsheet_saves_it(tmp_path, text):
     assert load(tmp_path, text) == load(tmp_path, HEADER + "1.5,phone-0,1,2.5 Mbit/s\n9,phone-1,0,\n")
 
 
+def test_trace_without_rows_is_refused(tmp_path):
+    with pytest.raises(ClusterError, match=r"trace\.csv has no rows"):
+        load(tmp_path, HEADER + ",,,\n")
+
+
 @pytest.mark.parametrize("time", ["1,200", "1.200"])
 def test_number_that_may_have_a_thousands_separator_is_refused(tmp_path, time):
     with pytest.raises(ClusterError, match=f"row 3: '{time}'"):
