@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 
 from geartrain.attach.workers import Workers
@@ -40,6 +41,8 @@ class TrackedMetrics:
             self._weights[name] = self._weights.get(name, 0.0) + weight
             if elastic is None or not weight:
                 continue
+            if name == "loss":  # for `geartrain status`
+                elastic.metrics.add_loss(torch.as_tensor(number), weight)
             elastic.metrics.add_sums({_WEIGHT_PREFIX + name: weight})
             if verifier is not None and (count := verifier.denominator_of(value)) is not None:
                 elastic.metrics.add_mean(_SUM_PREFIX + name, number, count, weight)

@@ -390,6 +390,24 @@ def test_a_late_node_follows_a_hand_written_schedule_and_tracked_losses_cover_th
     assert len(other.rows) > 60 and "repaired" not in log
 
 
+def test_the_record_for_status_has_the_tracked_loss_of_the_whole_batch(tmp_path):
+    def script(attach, node):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with attach(model, optimizer) as job:
+            for rows, targets in job.shard(DataLoader(DATASET, 12, drop_last=True)):
+                node.on_batch(job, rows)
+                optimizer.zero_grad()
+                job.track(loss=rows.float().mean())
+                F.cross_entropy(model(INPUTS[rows]), targets).backward()
+                optimizer.step()
+            return job.elastic._node.record.loss
+
+    main, other, _ = run(script, tmp_path)
+    last_rows = list(DataLoader(DATASET, 12, drop_last=True))[-1][0]
+    assert other.rows and main.result == pytest.approx(last_rows.float().mean().item())
+
+
 @pytest.mark.parametrize("has_fault", [False, True])
 def test_a_sharded_node_is_audited(has_fault, tmp_path):
     def train_sharded(node):
