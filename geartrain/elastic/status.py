@@ -211,7 +211,9 @@ def _describe_event(event: Event, record: JobRecord) -> str:
     if event.kind != "joined":
         return str(event)
     if record.spec.is_audited and event.node_id != record.main_id:
-        return f"{event.name} arrived after step {event.step}, to be verified before it joins"
+        member = record.member(event.node_id)
+        outcome = "and is verified" if member and member.is_verified else "to be verified before it joins"
+        return f"{event.name} arrived after step {event.step}, {outcome}"
     return f"{event.name} has joined at step {event.step + 1}"
 
 

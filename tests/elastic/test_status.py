@@ -57,7 +57,9 @@ def test_node_joins_only_once_it_is_verified():
     record = RECORD.with_event("joined", VM, NOW)
     assert summarize(record).events[-1] == "vm has joined at step 1401"
     audited = record.replace(spec=record.spec.replace(is_audited=True))
-    assert summarize(audited).events[-1] == "vm arrived after step 1400, to be verified before it joins"
+    assert summarize(audited).events[-1] == "vm arrived after step 1400, and is verified"
+    waiting = audited.replace(members=(PC, VM.replace(is_verified=False)))
+    assert summarize(waiting).events[-1] == "vm arrived after step 1400, to be verified before it joins"
 
 
 def test_running_job():
