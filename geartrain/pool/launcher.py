@@ -189,7 +189,8 @@ class Launcher:
             dry_run = "`geartrain run --dry-run`"
             if self._is_program:  # which also gets the checkpoints
                 dry_run = f"`geartrain run --nodes {self._request.nodes} --dry-run`"
-            self._say(f"{line}{held_back}; {dry_run} lists them")
+            if files or secrets:
+                self._say(f"{line}{held_back}; {dry_run} lists them")
         elif self._request.may_be_elastic:
             line = "starting alone, because no other machine is online yet"
             self._say(f"{line}; none will get {secrets}" if secrets else line)
