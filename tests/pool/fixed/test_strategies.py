@@ -34,7 +34,8 @@ sys.exit(run._launch(request, resume=False))
 FAMILIES = ["powersgd", "diloco", "dpsgd", "parameter_server", "async_sgd", "gear", "fsdp", "pipeline", "switchml"]
 
 REFUSED = {"single": "trains in one process"}
-MIX_WHAT_HAS_ARRIVED = ("adpsgd", "pc_asgd")  # so their weights depend on timing, also under torchrun
+# Also under torchrun: two mix what has arrived, and gossipfl pairs its workers by measured times.
+DEPEND_ON_TIMING = ("adpsgd", "pc_asgd", "gossipfl")
 
 
 def train_on_pool(root, names, monkeypatch, *, behind_nat):
@@ -61,7 +62,7 @@ def train_under_torchrun(folder, names):
 
 def is_deterministic(name):
     strategy = parse(name)
-    if name in MIX_WHAT_HAS_ARRIVED or strategy.requirements.dynamic_batch_size:
+    if name in DEPEND_ON_TIMING or strategy.requirements.dynamic_batch_size:
         return False
     return strategy.effect not in ("asynchronous", "chosen")
 
