@@ -2,6 +2,7 @@
 
 When a training library is imported, a few of its methods are redirected to `geartrain.integrations.unchanged`.
 In a program written for torchrun, `init_process_group` is redirected to `geartrain.pool.programs.rank` instead.
+On other machines, such a program's missing files are noted; see `geartrain.pool.programs.lookups`.
 When `random`, NumPy or PyTorch is imported, its global generator is seeded; see `geartrain.pool.seeds`.
 On a machine with several GPUs, a node is kept on its own one; see `geartrain.pool.cards`.
 Nothing else is imported before a method is called. The interpreter may be an old one, without geartrain.
@@ -87,6 +88,12 @@ def _note_start() -> None:
     import time
 
     os.environ.setdefault("GEARTRAIN_PROGRAM_START", f"{time.time_ns()}:{os.getcwd()}")
+    if os.environ.get("GROUP_RANK", "0") != "0":
+        try:
+            lookups = importlib.import_module("geartrain.pool.programs.lookups")
+        except Exception:  # `_handler` explains that, if this interpreter turns out to be a rank
+            return
+        lookups.watch_lookups(os.environ["GEARTRAIN_PROGRAM_START"].partition(":")[2])
 
 
 def _keep_card(card: str) -> None:

@@ -10,6 +10,7 @@ import hashlib
 import io
 import logging
 import os
+import shlex
 import shutil
 import stat
 import time
@@ -39,6 +40,7 @@ RESERVE_BYTES = 200_000_000
 """What a mirrored file must leave free on a disk."""
 
 _TICK_NS = 20_000_000  # within which a file system may give two writes the same time
+_SHOWN_PATHS = 3
 _REMEDY = "to leave files out, use `geartrain run --exclude PATH`"
 
 _Signature = tuple[int, ...]
@@ -236,6 +238,33 @@ class MirroredFolder:
         self._remember(name, _status(path))
         known = self._versions[name].clock if name in self._versions else {}
         self._versions[name] = _Version(_merge(known, change.clock), writer)
+
+    def report_unsent(self, names: Sequence[str], machine: int) -> bool:
+        """Return whether this machine has kept back any of the paths that another one has missed, and tell the user."""
+        unsent = [name for name in names if self._is_unsent(name)]
+        if unsent:
+            shown = [shlex.quote(name) for name in unsent[:_SHOWN_PATHS]]
+            more = f" and {len(unsent) - len(shown)} more" if len(unsent) > len(shown) else ""
+            self._warn(
+                f"{self._machine_names[machine]} has looked for {', '.join(shown)}{more}, which only this machine has, "
+                f"so it may train something else. Use `geartrain run --include {' --include '.join(shown)}`, "
+                "which also takes a whole folder, or --exclude for what that machine does not need"
+            )
+        return bool(unsent)
+
+    def _is_unsent(self, name: str) -> bool:
+        """What the job has written is mirrored in its time, and nobody should be told to send a secret."""
+        if name not in self._seen:
+            return False
+        path = self.root / name
+        self._compare(name, _status(path))
+        if name in self._versions:
+            return False
+        if self._seen[name] == _FOLDER:
+            return True
+        with suppress(OSError), open_without_link(path) as file:
+            return not has_secret_name(name, path.stat().st_size) and search_file(file) is None
+        return False
 
     def _is_newer(self, change: PathChange, writer: int, *, is_quiet: bool = False) -> bool:
         self._compare(change.name, _status(self.root / change.name))

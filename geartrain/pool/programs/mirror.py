@@ -38,6 +38,7 @@ _TIME_FRACTION = 0.02  # that pushes between barriers may take
 _MAX_PAUSE_SECONDS = 30.0  # between them, even so
 
 _CHANGES = TypeAdapter(list[PathChange])
+_NAMES = TypeAdapter(list[str])
 _Result = TypeVar("_Result")
 
 
@@ -46,10 +47,12 @@ class _Tag(IntEnum):
     ANSWER = 1
     CHUNK = 2
     REQUEST = 3  # asks the first rank of the same machine to push
+    MISSED = 4  # asks the main node whether it has kept back any of these paths
 
 
 class _PushAnswer(Message):
     wanted: tuple[int, ...] = ()
+    has_unsent: bool = False
 
 
 class _PeerGoneError(Exception):
@@ -81,6 +84,8 @@ class Mirror:
             for rank, machine in enumerate(channel.nodes):
                 if machine == self._machine and rank != channel.rank:
                     self._serve(self._answer_request, rank)
+                elif self._machine == 0 and machine != 0:
+                    self._serve(self._answer_missed, rank)
 
     def push_to_all(self) -> None:
         """Return when all machines have this one's changes. Raises `RunError` or `RuntimeError` if not."""
@@ -103,6 +108,14 @@ class Mirror:
             self.push_to_main()
             end = time.monotonic()
             self._next_push_time = end + min((end - begin) / _TIME_FRACTION, _MAX_PAUSE_SECONDS)
+
+    def lacks_inputs(self, missed: list[str]) -> bool:
+        """Return whether the main node has kept back any of these paths. It then names them to the user."""
+        if missed:
+            with self._push_lock, suppress(_PeerGoneError):
+                self._channel.send(0, _Tag.MISSED, _NAMES.dump_json(missed))
+                return self._read_answer(0).has_unsent
+        return False
 
     def close(self) -> None:
         """Note the last changes for the next job, and take no more."""
@@ -171,6 +184,13 @@ class Mirror:
         self._channel.receive(rank, _Tag.REQUEST, 0).result()
         self.push_to_all()
         self._channel.send(rank, _Tag.ANSWER, _PushAnswer().encode())
+
+    def _answer_missed(self, rank: int) -> None:
+        assert self._folder is not None, "only a machine's first rank serves"
+        names = _NAMES.validate_json(bytes(self._channel.receive(rank, _Tag.MISSED, _MAX_LIST_BYTES).result()))
+        with self._folder_lock:
+            has_unsent = self._folder.report_unsent(names, self._channel.nodes[rank])
+        self._channel.send(rank, _Tag.ANSWER, _PushAnswer(has_unsent=has_unsent).encode())
 
     def _receive_push(self, rank: int) -> None:
         folder, writer = self._folder, self._channel.nodes[rank]

@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from geartrain.common.errors import ConfigurationError, GeartrainError
+from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
 from geartrain.common.logs import log_beside_script
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs
 from geartrain.common.torch_compat.process_groups import CollectiveCall, ForwardCollectiveFn, Store
@@ -29,6 +29,7 @@ from geartrain.network.mailbox import Mailbox
 from geartrain.pool.environment import SEED_VARIABLE
 from geartrain.pool.fixed.rank import PoolRank, pool_rank
 from geartrain.pool.programs.folder import MirroredFolder
+from geartrain.pool.programs.lookups import take_missed_paths
 from geartrain.pool.programs.mirror import Mirror
 from geartrain.pool.programs.paths import MirroredPaths
 from geartrain.pool.programs.settings import JOINED_VARIABLE, PROGRAM_VARIABLE, START_VARIABLE, ProgramSettings
@@ -72,6 +73,8 @@ class ProgramRank:
     def __init__(self, connection: PoolRank, paths: MirroredPaths, start_ns: int) -> None:
         self._connection = connection
         self._pid = os.getpid()
+        self._root = paths.root
+        self._has_trained = False
         self._has_left = False
         self._mailbox = Mailbox(connection.channel("groups"))
         self._exits = connection.channel("exits")
@@ -92,6 +95,14 @@ class ProgramRank:
         self._backends = ExitStack()  # never closed: a program may create groups until it exits
         self._backends.enter_context(replaced_backends(self._create_group, self._meet))
 
+    def check_inputs(self) -> None:
+        """Call before each step. Only the first one stops a rank that lacks a file, since no work is lost then."""
+        if self._has_left or os.getpid() != self._pid:
+            return
+        if self._lacks_inputs() and not self._has_trained:
+            raise RunError("this rank has looked for files that were not sent")
+        self._has_trained = True
+
     def leave(self, error: BaseException | None) -> bool:
         """Call at the process's exit. Return whether its files have been mirrored."""
         if self._has_left or os.getpid() != self._pid:  # a data loader's worker is a fork
@@ -109,6 +120,7 @@ class ProgramRank:
         wait([self._finished[peer] for peer in self._dependents], timeout)
         is_mirrored = True
         try:
+            self._lacks_inputs()  # the main node's advice may explain an error
             self._mirror.push_to_main()
         except (GeartrainError, RuntimeError) as problem:
             is_mirrored = False
@@ -124,6 +136,10 @@ class ProgramRank:
         self._mailbox.close()
         self._connection.close()
         return is_mirrored
+
+    def _lacks_inputs(self) -> bool:
+        names = [Path(path).relative_to(self._root).as_posix() for path in take_missed_paths()]
+        return self._mirror.lacks_inputs([name for name in names if name.isprintable()])
 
     def _note_exit(self, peer: int, _: object) -> None:
         self._mailbox.note_exit(peer)
@@ -186,6 +202,8 @@ def init_process_group(original: Callable[..., None], *args: Any, **options: Any
 
 
 def check_optimizer_step() -> None:
-    """Stop a script that has never created a group."""
+    """Stop a script that has never created a group, or that lacks some of its files."""
     if JOINED_VARIABLE not in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
         raise SystemExit(_NO_GROUP)
+    if not torch.compiler.is_compiling() and _join.cache_info().currsize:
+        _join().check_inputs()

@@ -93,6 +93,22 @@ def test_ranks_that_take_turns_see_what_a_shared_disk_would_show(tmp_path, folde
         assert [content(folder) for folder in folders] == [content(shared)] * 3
 
 
+def test_the_main_node_names_the_missed_paths_that_it_has_kept_back(folders, start, caplog):
+    for name in ("data/meta.pkl", "excluded.txt", "credentials.json", "replaced.log", "deleted.log", "../outside"):
+        write(folders[0], name)
+    write(folders[0], "settings.yaml", TOKEN)
+    job = start(nodes=(0, 1, 1), exclude=["excluded.txt"])
+    write(folders[0], "replaced.log", "new")
+    write(folders[0], "new.log")
+    (folders[0] / "deleted.log").unlink()
+    harmless = ["nowhere", "excluded.txt", "credentials.json", "settings.yaml", "../outside"]
+    assert not job.mirrors[1].lacks_inputs([*harmless, "replaced.log", "deleted.log", "new.log"])
+    assert job.mirrors[1].lacks_inputs(["data"])
+    assert job.mirrors[2].lacks_inputs([*harmless, "data/meta.pkl"])
+    assert "pc1 has looked for data/meta.pkl, which" in caplog.text
+    assert content(folders[1]) == {}
+
+
 def test_of_two_versions_the_first_machines_stays_everywhere(folders, start, caplog):
     job = start()
     with (folders[0] / "log.txt").open("a", buffering=1) as log:

@@ -36,6 +36,19 @@ if torch.distributed.get_rank() == 0:
     torch.save(model.state_dict(), "weights")
 """
 
+OPTIONAL_FILES = """
+import os, torch
+
+lr = float(open("lr.txt").read()) if os.path.exists("lr.txt") else 1.0
+if not os.path.exists("download.bin"):
+    open("download.bin", "w").close()
+torch.distributed.init_process_group("gloo")
+weight = torch.zeros(1)
+weight.grad = torch.ones(1)
+torch.optim.SGD([weight], lr=lr).step()
+open(f"weight-{os.environ['RANK']}", "w").write(str(weight.item()))
+"""
+
 
 @pytest.fixture(scope="module")
 def pool(tmp_path_factory):
@@ -83,6 +96,18 @@ def test_an_attached_script_equals_torchrun(pool, project, tmp_path, group):
     pool.run("main", "run", "--nodes", 2, "attached.py", group)
     torchrun(tmp_path, project / "attached.py", group)
     torch.testing.assert_close(torch.load(project / "weights"), torch.load(tmp_path / "weights"), rtol=0, atol=0)
+
+
+def test_a_rank_that_misses_an_ignored_file_does_not_train_without_it(pool, project):
+    files = {"optional.py": OPTIONAL_FILES, ".gitignore": "*.txt\n*.bin\n", "lr.txt": "0.5", "download.bin": ""}
+    for name, text in files.items():
+        (project / name).write_text(text)
+    output = pool.run("main", "run", "--nodes", 2, "optional.py", code=1).output
+    assert "pc1 has looked for lr.txt, which" in output and "`geartrain run --include lr.txt`" in output
+    assert not (project / "weight-1").exists()
+
+    pool.run("main", "run", "--nodes", 2, "--include", "lr.txt", "optional.py")
+    assert (project / "weight-1").read_text() == "-0.5"
 
 
 def test_a_silent_machine_counts_as_lost(pool, project):
