@@ -36,6 +36,7 @@ from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.attach.scaler import LossScaling
 from geartrain.attach.shield import Shield
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
+from geartrain.attach.wrappers.detection import base_optimizers
 from geartrain.core.context import Context
 from geartrain.core.gradients.backward import match_parameter_strides
 from geartrain.core.gradients.buckets import trainable, trainable_parameters
@@ -183,7 +184,12 @@ class HookDispatcher:
         self.scaling.add_wrappers(user_optimizers)
         self.backward.register()
         self._optimizer_hooks.register(step_hooks)
+        bases = [base for optimizer in self.optimizers for base in base_optimizers(optimizer)]
+        if bases:  # a provisional step would move the state of both
+            self._rule_out_look_ahead()
         owned_objects: list[object] = [*self.optimizers, *user_optimizers, *self.parameters]
+        if not step_hooks.owns_step:
+            owned_objects += bases
         if self._marks_steps:
             owned_objects.append(self._ctx)
         ATTACHED_LOOPS.register(self, owned_objects)

@@ -14,6 +14,7 @@ from statistics import fmean
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from geartrain.attach.choice import ChoosesStrategy
 from geartrain.attach.data.position import reseed
@@ -30,7 +31,7 @@ from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.pool_script import end_training
 from geartrain.attach.progress import OpenStep, PastShare, Progress, StepWork
 from geartrain.attach.verification.verifier import Verifier
-from geartrain.attach.wrappers.detection import is_sharded
+from geartrain.attach.wrappers.detection import base_optimizers, is_sharded
 from geartrain.common.errors import RunError, StrategyError, describe_error
 from geartrain.common.job_record import JobRecord, Member
 from geartrain.core.elastic import Assignment
@@ -62,6 +63,8 @@ class ElasticSteps:
         self._node = self._ctx.elastic
         if not self._node.has_membership:
             raise unsupported_strategy_error(strategy)
+        for optimizer in self._dispatcher.optimizers:
+            _reject_base_optimizers(optimizer)
         self._recipe = LoopRecipe(progress, strategy)
         self._main_script = MainScript(self._node, progress)
         hooks = self._dispatcher.step_hooks
@@ -421,6 +424,16 @@ class ElasticSteps:
             self._signals.close()
         if self._has_begun:  # otherwise a library may attach again
             end_training(self._ctx, error, is_finished=self._node.final_step is not None)
+
+
+def _reject_base_optimizers(optimizer: Optimizer) -> None:
+    """Raise `StrategyError` for a wrapper. Its `state_dict` often lacks some state, and it acts without gradients."""
+    if bases := base_optimizers(optimizer):
+        raise StrategyError(
+            f"{type(optimizer).__name__} wraps {type(bases[0]).__name__}, so its state can neither be sent to "
+            "a joining machine nor be kept still in a repeated step.\n"
+            "  use a plain optimizer, or start the script with torchrun"
+        )
 
 
 def _division(record: JobRecord, step: int) -> StepDivision | None:

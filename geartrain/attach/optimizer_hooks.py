@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
@@ -17,6 +19,7 @@ from torch.optim import Optimizer
 from geartrain.attach.guards.misuse import MisuseGuard
 from geartrain.attach.shield import Shield
 from geartrain.attach.wrappers.combined_optimizer import separate_optimizers
+from geartrain.attach.wrappers.detection import base_optimizers
 from geartrain.common.torch_compat import mark_optimizer_stepped
 from geartrain.core.gradients.backward import match_parameter_strides
 from geartrain.core.hooks import StepHooks
@@ -64,14 +67,23 @@ class OptimizerHooks:
         """Add the hooks that this strategy needs."""
         if not step_hooks.owns_step:
             for optimizer in separate_optimizers(self._optimizer):
-                self._handles.append(optimizer.register_step_pre_hook(self._before_step))
-                self._handles.append(optimizer.register_step_post_hook(self._after_step))
+                bases = base_optimizers(optimizer)
+                # A wrapper's own `step` may fire no hooks, or the loop may call another method, as with SAM.
+                for base in bases:
+                    self._watch(base, optimizer)
+                with suppress(AttributeError) if bases else nullcontext():  # it may skip `Optimizer.__init__`
+                    self._watch(optimizer, optimizer)
             return
         self._override = StepOverride(self._optimizer, lambda closure: self._let_strategy_step(step_hooks, closure))
         # `step` is looked up each time, because Accelerate replaces it to see whether a scaler calls it.
         self.scaler_view = OptimizerWrapper(self._optimizer, lambda closure: self._optimizer.step(closure))
         self._handles.append(self._override)
         self._handles.append(self._optimizer.register_step_pre_hook(self._reject_direct_step))
+
+    def _watch(self, caller: Optimizer, optimizer: Optimizer) -> None:
+        """Report the steps of `caller` as those of `optimizer`."""
+        self._handles.append(caller.register_step_pre_hook(partial(self._before_step, optimizer)))
+        self._handles.append(caller.register_step_post_hook(partial(self._after_step, optimizer)))
 
     def remove(self) -> None:
         """Remove the hooks, and restore the optimizer's own method."""
@@ -86,7 +98,7 @@ class OptimizerHooks:
 
     # --- the optimizer takes its own steps ---
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+    def _before_step(self, optimizer: Optimizer, caller: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         if _is_on_stack(self._step_frame):
             return None  # a subclass called super().step(), which fires the hooks again
         is_positional = len(args) > 1  # the first is the optimizer
@@ -105,7 +117,7 @@ class OptimizerHooks:
             return (args[0], prepared, *args[2:]), kwargs
         return args, {**kwargs, "closure": prepared}
 
-    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _after_step(self, optimizer: Optimizer, caller: Optimizer, args: Any, kwargs: Any) -> None:
         if _caller_frame() is not self._step_frame:
             return  # the end of a subclass's call to super().step()
         self._step_frame = None

@@ -21,7 +21,16 @@ from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
 from tests.fake_cuda import memory
 from tests.fake_cuda.processes import with_fake_gpu
 from tests.script_nodes import run_nodes, with_two_workers
-from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
+from tests.trainer.example_loops import (
+    INPUTS,
+    TARGETS,
+    Shrinking,
+    TwoPhases,
+    Unattached,
+    flat_weights,
+    make_model,
+    wrapper_loop,
+)
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -254,6 +263,17 @@ def test_an_error_in_attach(job_server, tmp_path):
     weights, line, _ = run_main(script, job_server, tmp_path)
     assert "no memory" in line
     torch.testing.assert_close(weights, loop())
+
+
+@pytest.mark.parametrize("wrapper", [TwoPhases, Shrinking])
+def test_an_optimizer_that_wraps_another(wrapper, job_server, tmp_path):
+    def script(node):
+        if node.index == 0:
+            return wrapper_loop(gt.attach, wrapper)
+
+    (weights, num_steps), line, _ = run_main(script, job_server, tmp_path)
+    assert "wraps SGD" in line and num_steps == 8
+    torch.testing.assert_close(weights, wrapper_loop(Unattached, wrapper)[0])
 
 
 def test_unfrozen_parameters_under_a_strategy_with_state(job_server, tmp_path):

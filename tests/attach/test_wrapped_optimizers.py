@@ -1,7 +1,9 @@
-"""Tests `attach` with optimizers wrapped by Accelerate or Lightning Fabric.
+"""Tests `attach` with optimizers that are wrapped, as by SAM, Accelerate or Lightning Fabric.
 
-Two fakes mimic those wrappers. The real ones are tested too if the libraries are installed.
+Fakes mimic those wrappers. The real ones of the two libraries are tested too if those are installed.
 """
+
+from functools import partial
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ import geartrain
 from geartrain.common.errors import StrategyError
 from geartrain.core.optim.optimizer_wrapper import innermost_optimizer
 from geartrain.strategies import parse
+from tests.trainer.example_loops import Shrinking, TwoPhases, Unattached, wrapper_loop
 from tests.trainer.loops import make_linear_model, rank_inputs, run
 
 
@@ -84,6 +87,19 @@ def test_a_wrapper_that_always_steps_changes_nothing():
 def test_step_owning_strategy_rejects_wrapped_optimizer(wrap):
     with pytest.raises(StrategyError, match=r"demo and (Prepared|SetUp)"):
         weights(wrap, "demo", 1)
+
+
+@pytest.mark.parametrize("wrapper", [TwoPhases, Shrinking])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_wrapper_that_steps_through_its_base_trains_as_without_a_job(wrapper, workers):
+    expected, _ = wrapper_loop(Unattached, wrapper)
+
+    def main(ctx):
+        return wrapper_loop(partial(geartrain.attach, ctx=ctx), wrapper, coupled_loss=False)
+
+    for trained, num_steps in run(main, workers):
+        torch.testing.assert_close(trained, expected)
+        assert num_steps == 8
 
 
 def test_wrapper_without_optimizer_attribute_raises():

@@ -65,6 +65,61 @@ def flat_weights(*models):
     return nn.utils.parameters_to_vector(nn.ModuleList(models).parameters()).detach()
 
 
+class TwoPhases(torch.optim.Optimizer):
+    """The loop never calls its `step`. It climbs along the gradient, and descends with the gradient from there."""
+
+    def __init__(self, parameters):
+        self.base = torch.optim.SGD(parameters, 0.05, 0.9)
+        super().__init__(self.base.param_groups, {})
+
+    def train_on(self, compute_loss):
+        parameters = self.param_groups[0]["params"]
+        self.zero_grad()
+        compute_loss().backward()
+        moves = [0.1 * parameter.grad for parameter in parameters]
+        for parameter, move in zip(parameters, moves, strict=True):
+            parameter.data += move
+        self.zero_grad()
+        compute_loss().backward()
+        for parameter, move in zip(parameters, moves, strict=True):
+            parameter.data -= move
+        self.base.step()
+
+
+class Shrinking(torch.optim.Optimizer):
+    """Skips `Optimizer.__init__`, so it takes no hooks. It shrinks the weights after each step."""
+
+    def __init__(self, parameters):
+        self.base = torch.optim.SGD(parameters, 0.05, 0.9)
+        self.param_groups, self.defaults, self.state = self.base.param_groups, self.base.defaults, self.base.state
+
+    def state_dict(self):
+        return self.base.state_dict()
+
+    def zero_grad(self, set_to_none=True):
+        self.base.zero_grad(set_to_none)
+
+    def train_on(self, compute_loss):
+        self.zero_grad()
+        compute_loss().backward()
+        self.base.step()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data *= 0.99
+
+
+def wrapper_loop(attach, wrapper, **shard_options):
+    """Return the weights after training with one of those two, and the job's steps."""
+    model = make_model()
+    optimizer = wrapper(model.parameters())
+    job = attach(model, optimizer)
+    loader = job.shard(DataLoader(range(48), 12), **shard_options)
+    for _ in job.epochs(2):
+        for rows in loader:
+            optimizer.train_on(lambda rows=rows: mse_loss(model(INPUTS[rows]), TARGETS[rows]))
+    job.finish()
+    return flat_weights(model), getattr(job, "step", None)
+
+
 def epoch_loop(attach, on_batch=ignore_batch, *, dataset=DATASET, accumulate=1, loader_workers=0, **shard_options):
     """Two optimizers, a schedule per step and one per epoch, clipping, and a moving average."""
     model = make_model()

@@ -73,6 +73,12 @@ def check_optimizer_not_distributed(optimizer: Optimizer) -> None:
         )
 
 
+def base_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers through which `optimizer` updates all its parameters, as SAM and Lookahead do."""
+    others = [each for each in vars(optimizer).values() if isinstance(each, Optimizer) and each is not optimizer]
+    return [each for each in others if _parameter_ids(each) == _parameter_ids(optimizer)]
+
+
 def _parallel_wrapper_types() -> tuple[type, ...]:
     """Return PyTorch's parallel wrapper classes. FSDP is included only if it has been imported."""
     classes: list[type] = [DistributedDataParallel, DataParallel]
