@@ -167,6 +167,18 @@ def test_a_loss_that_couples_its_samples_only_later_is_found(has_weight, tmp_pat
     assert all(len(rows) == 12 for rows in main.batches[16:])  # only the step that has shown the change was divided
 
 
+def test_a_loss_that_later_keeps_only_the_easiest_samples_is_found(tmp_path):
+    def loss_of(model, x, y, epoch):
+        scores = model(x)
+        count = len(x) if epoch < 3 else int(0.75 * len(x))
+        kept = F.cross_entropy(scores, y, reduction="none").argsort()[:count]
+        return F.cross_entropy(scores[kept], y[kept])
+
+    main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch, epochs=5), tmp_path)
+    assert other.rows and "changes its gradient" in log
+    assert all(len(rows) == 12 for rows in main.batches[16:])
+
+
 def test_a_script_that_needs_whole_batches_does_not_end_on_the_main_node(tmp_path):
     def loss_of(model, x, y, epoch):
         return F.cross_entropy(model(x.view(12, 4)), y)

@@ -465,13 +465,20 @@ class Verifier(LoopObserver):
         may_get_parts = not (record.are_shares_whole and record.members[1].share)
         return may_get_parts and record.sharing.division is Division.PARTS and self._progress.plan.coupled_loss is None
 
+    @property
+    def _has_lost_verdict(self) -> bool:
+        """Whether this node has had a share and must be verified again, as after a change of the loss."""
+        member = None if self._node.record is None else self._node.record.member(self._node.id)
+        return member is not None and member.timed_steps > 0 and not member.is_verified
+
     def _repeat_split_test(
         self, data: LoopData[_Item], batches: Batches, size: int
     ) -> Generator[_Item, None, Sharing | None]:
         if min(map(len, batches)) < 2:
             return None
         whole = Trial(batches=self._trial_samples(data, batches, size))
-        test = self._test.divide(whole, (yield from self._run_trial(data, whole)))
+        divide = self._test.divide_in_several_ways if self._has_lost_verdict else self._test.divide
+        test = divide(whole, (yield from self._run_trial(data, whole)))
         try:
             trial = next(test)
             while True:
@@ -517,9 +524,8 @@ class Verifier(LoopObserver):
         if step is None or not step.work.num_samples or self._is_alone:
             return
         if self._node.is_main and self._tests_split:
-            if self._audit is not None:
-                self._loss_forms.add(loss)
-            elif self._loss_forms.add(loss):  # whole micro-batches too, since a new term may keep a queue
+            is_new = self._loss_forms.add(loss, min(each.num_counted for each in step.work.microbatches))
+            if is_new and self._audit is None:  # whole micro-batches too, since a new term may keep a queue
                 self._node.request_audit()
         is_counted_here = self.weighting is Weighting.DENOMINATOR and step is not self._counted_step
         if is_counted_here and not step.work.is_whole and (count := loss_denominator(loss)) is not None:

@@ -151,6 +151,16 @@ class SplitTest:
             return replace(sharing, min_part=MIN_PART_WITH_BATCH_NORM, reason=reason)
         return sharing
 
+    def divide_in_several_ways(self, trial: Trial, whole: StepOutcome) -> Generator[Trial, StepOutcome, Sharing]:
+        """Like `divide`, for a loss that has changed. Two parts may select the same samples as the whole by chance."""
+        sharing = yield from self.divide(trial, whole)
+        for shift in range(2, min(2 * NUM_TESTED_BATCHES, *map(len, trial.batches)), 2):  # pairs stay together
+            if sharing.division is not Division.PARTS:
+                break
+            shifted = replace(trial, batches=[[*batch[shift:], *batch[:shift]] for batch in trial.batches])
+            sharing = sharing.narrow((yield from self.divide(shifted, whole)))
+        return sharing
+
     def _weights(self, weighting: Weighting, parts: Sequence[tuple[Trial, StepOutcome]]) -> list[float] | None:
         if weighting is Weighting.SUM:
             return None if any(outcome.weight is not None for _, outcome in parts) else [1.0] * len(parts)
