@@ -179,6 +179,42 @@ def test_a_loss_that_later_keeps_only_the_easiest_samples_is_found(tmp_path):
     assert all(len(rows) == 12 for rows in main.batches[16:])
 
 
+@pytest.mark.parametrize(
+    ("counter", "loss_of", "gets_help"),
+    [
+        ("batch", cross_entropy, True),
+        ("second batch", cross_entropy, True),
+        ("batch", dice, False),
+        ("step", dice, True),
+    ],
+)
+def test_a_schedule_that_counts_for_itself_keeps_its_pace(counter, loss_of, gets_help, tmp_path):
+    def accumulate(attach, node=None):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.2)
+        job = attach(model, optimizer, num_microbatches=2)
+        loader = job.shard(DataLoader(range(48), 8))
+        num_batches = num_steps = 0
+        for _ in job.epochs(4):
+            for rows in loader:
+                if node is not None:
+                    node.on_batch(job, rows)
+                if counter != "second batch" or num_batches % 2 == 0:
+                    optimizer.param_groups[0]["lr"] = 0.2 * 0.9 ** (num_steps if counter == "step" else num_batches)
+                loss_of(model, INPUTS[rows], DATASET.tensors[1][rows], 0).backward()
+                num_batches += 1
+                if num_batches % 2 == 0 if node is None else job.ends_step:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    num_steps += 1
+        job.finish()
+        return flat_weights(model)
+
+    main, other, log = run(accumulate, tmp_path)
+    torch.testing.assert_close(main.result, accumulate(Unattached))
+    assert other.rows if gets_help else "from the job's step" in log
+
+
 def test_a_script_that_needs_whole_batches_does_not_end_on_the_main_node(tmp_path):
     def loss_of(model, x, y, epoch):
         return F.cross_entropy(model(x.view(12, 4)), y)

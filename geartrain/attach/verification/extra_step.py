@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from geartrain.attach.elastic.void_iteration import VoidIteration
 from geartrain.attach.progress import Progress
+from geartrain.core.optim.group_options import optimizer_options
 from geartrain.core.task.own_generators import script_generators
 from geartrain.core.task.verification.rehearsal import Conditions, StepOutcome, WatchedStep
 
@@ -21,6 +22,7 @@ class ExtraStep(VoidIteration):
     Attributes:
         outcome: Set by `settle`.
         values: See `StepOutcome`.
+        pass_options: The optimizers' options at each backward pass, as text.
         on_pass: Called before each backward pass.
         on_end: Called before the attached objects get their states back.
     """
@@ -34,6 +36,7 @@ class ExtraStep(VoidIteration):
         self._num_items: float | None = None
         self.outcome = StepOutcome(summary=None)
         self.values = defaultdict[str, float](float)
+        self.pass_options: list[str] = []
         self.on_pass: Callable[[], None] = lambda: None
         self.on_end: Callable[[], None] = lambda: None
         own = script_generators(progress.model)
@@ -44,6 +47,7 @@ class ExtraStep(VoidIteration):
         self._loss_scale = self._dispatcher.scaling.loop_scale()
         self._watch.recorder.observe(loss)
         self._watch.note_pass()
+        self.pass_options.append(repr([optimizer_options(each) for each in self._dispatcher.optimizers]))
         self.on_pass()
 
     def on_items(self, count: float) -> None:

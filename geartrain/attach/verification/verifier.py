@@ -117,6 +117,7 @@ class Verifier(LoopObserver):
         self._left_states = LeftStates(progress)
         self._first_states: dict[Trial, list[Any]] = {}  # for trials that begin with one of those
         self._displaced: Trial | None = None  # the one that shows what moves between its passes
+        self._pass_options: list[list[str]] = []  # of each step of the first test; see `ExtraStep`
         self._extra_step: ExtraStep | None = None
         self._audit: _Audit | None = None
         self._open_trial: Trial | None = None
@@ -152,6 +153,7 @@ class Verifier(LoopObserver):
                 self._left_outcome = None
                 trial = test.send((yield from self._run_trial(data, trial)))
         self._first_test = None
+        self._pass_options = []
         self._collated, self._first_states, self._left_states = {}, {}, LeftStates(self._progress)
         self._open_trial = None
         self.is_first_test_due = self._progress.plan is not plan
@@ -172,6 +174,8 @@ class Verifier(LoopObserver):
             found = found.narrow((yield from self._compare_left_states()))
         if found.division is not Division.NOTHING:
             found = yield from self._with_moving_state(found)
+        if found.division is not Division.NOTHING:
+            found = yield from self._with_counted_schedule(found)
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
@@ -206,6 +210,21 @@ class Verifier(LoopObserver):
         found = replace(found, writes_attached_early=self._left_states.is_written_early())
         name = self._left_states.written_between_passes() if has_several_passes else None
         return found if name is None else with_all_passes(found, name)
+
+    def _with_counted_schedule(self, found: Sharing) -> Generator[Trial, StepOutcome, Sharing]:
+        """A schedule that counts the loop's batches would fall behind on a main node that gets only some of them."""
+        assert self._whole is not None, "a trial has had a gradient"
+        batches = self._whole.batches
+        may_get_fewer = self._progress.asks_for_step_ends and not self._progress.plan.is_under_library
+        has_schedule = len(set(itertools.chain.from_iterable(self._pass_options))) > 1
+        if not (may_get_fewer and has_schedule and len(batches) > 1):
+            return found
+        # After a step with one pass, a schedule that moves at every n-th batch does so within a step too.
+        yield Trial(batches=batches[:1])
+        yield Trial(batches=batches)
+        if all(len(set(options)) <= 1 for options in self._pass_options):
+            return found
+        return with_all_passes(found, "the optimizer's options", "compute them from the job's step instead")
 
     def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
         assert data.source is not None, "trials come from a loader"
@@ -251,6 +270,8 @@ class Verifier(LoopObserver):
             yield item
         finally:
             step.settle()
+            if self.is_first_test_due:
+                self._pass_options.append(step.pass_options)
         if self._progress.plan is not plan:
             self._extra_step = None
             raise _PassesHalved

@@ -226,11 +226,11 @@ def combine_parts(
     )
 
 
-def with_all_passes(sharing: Sharing, name: str) -> Sharing:
+def with_all_passes(sharing: Sharing, name: str, remedy: str = "update it once per step instead") -> Sharing:
     """A moving average in the forward pass would move less often on a node that has only some micro-batches."""
     if sharing.division is not Division.WHOLE:
         return replace(sharing, writes_in_each_pass=True)
-    reason = f"each micro-batch writes into {name}, and none can be divided.\n  update it once per step instead"
+    reason = f"each micro-batch writes into {name}, and none can be divided.\n  {remedy}"
     return Sharing(division=Division.NOTHING, reason=reason)
 
 
