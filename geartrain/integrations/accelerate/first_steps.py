@@ -46,6 +46,7 @@ class LoaderPass:
         order: The `SampleOrder` when it began, or why the job cannot read this loader.
         sampler: The state of the script's own sampler or stream at that time, if it has one.
         index: The batches of the epoch that were given or skipped.
+        num_unused: The batches that were given, less the backward passes.
         starts_workers: Whether the loader had no persistent workers yet.
         iterator: Returns the script's, without keeping it alive after a `break`.
         callers: The frames that have asked for the last batch, each with the offset of that instruction.
@@ -56,6 +57,7 @@ class LoaderPass:
     order: list[Any] | Exception
     index: int
     starts_workers: bool
+    num_unused: int = 0
     sampler: SamplerState | None = None
     iterator: Callable[[], object] = lambda: None
     callers: dict[FrameType, int] = field(default_factory=dict)
@@ -180,10 +182,16 @@ class FirstSteps:
         if current.loader is not self.loader:
             raise StrategyError("the script trains on several loaders.\n  join their datasets in one")
         if self._last_batch == (current, current.index):
+            if current.num_unused > 0:
+                raise StrategyError(
+                    "the loop reads several batches before it trains on them.\n"
+                    "  take each batch just before its backward pass"
+                )
             raise StrategyError(f"the loop runs several backward passes on one batch.\n  {_OWN_LINES}")
         if self._last_batch is not None and self._last_batch[0] is current and self._last_batch[1] + 1 < current.index:
             raise StrategyError(f"the loop takes several batches for one backward pass.\n  {_OWN_LINES}")
         self._last_batch = (current, current.index)
+        current.num_unused -= 1
         self._has_accumulated |= not self.accelerator.sync_gradients
 
         frame = find_frame(self._code)

@@ -134,6 +134,7 @@ class AccelerateScript:
                 except StopIteration:
                     return
                 started.index += 1
+                started.num_unused += 1
                 if self._stage is _ScriptStage.WATCHING:
                     started.callers = {frame: frame.f_lasti for frame in current_stack()[1:]}
                 yield batch
