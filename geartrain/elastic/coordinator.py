@@ -368,7 +368,7 @@ class Coordinator(RoundProtocol):
         if norms := [report.update_norm for report in reports.values() if report.update_norm]:
             self._recent_norms.append(max(norms))
         has_returning_member = any(member.is_muted and not member.share for member in self.latest.members)
-        record = review_delivery(record, reports)
+        record = review_delivery(record, reports, has_new_loss=self._audits.is_requested)
         record = account_round(record, reports, record.step if record.is_repeated else step, self._clock())
         record = record.replace(state_id=record.round_id, num_commits=record.num_commits + 1, reports=reports)
         if record.is_repeated:  # the members stay in their step, so nothing else may change

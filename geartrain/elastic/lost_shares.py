@@ -5,6 +5,8 @@ A node may fail, have its update rejected, or skip its batch. Its round is commi
     the members are still in that step    the commit is void, and they repeat the step with new shares
     they have gone on, with look-ahead    the commit lists the samples as lost, and the main node adds them to a step
 
+A step whose loss has just changed is void too, since no test has divided that loss. The main node repeats it alone.
+
 A loop takes part by reporting its share. One with local steps or local data cannot, and its samples are dropped.
 """
 
@@ -16,12 +18,20 @@ from geartrain.common.job_record import JobRecord, Report, SharePiece
 from geartrain.elastic.record_shares import assign_shares
 
 
-def review_delivery(record: JobRecord, reports: Mapping[str, Report]) -> JobRecord:
+def review_delivery(record: JobRecord, reports: Mapping[str, Report], *, has_new_loss: bool = False) -> JobRecord:
     """Return the record of a round that is being committed, with its `lost` and `is_repeated`."""
     record = record.replace(lost=(), is_repeated=False)
     main = reports[record.main_id]
     if main.share is None or main.has_skipped or any(report.has_overflow for report in reports.values()):
         return record  # alone, the script would not have trained on this step either
+
+    can_repeat = main.can_repeat and not any(report.is_delayed for report in reports.values())
+    is_divided = not record.are_shares_whole and len(main.share.positions) < (record.spec.batch or 0)
+    if has_new_loss and is_divided and can_repeat:
+        others = (member.replace(is_verified=False) for member in record.members[1:])
+        alone = record.replace(members=(record.main, *others), is_repeated=True)
+        if _can_take_batch(alone):
+            return alone
 
     delivered = []
     members = []
@@ -36,7 +46,7 @@ def review_delivery(record: JobRecord, reports: Mapping[str, Report]) -> JobReco
     if not lost and not main.owes_samples:
         return record
 
-    if main.can_repeat and not any(report.is_delayed for report in reports.values()):
+    if can_repeat:
         repeated = record.replace(members=tuple(members), is_repeated=True)
         if _can_take_batch(repeated):
             return repeated

@@ -164,7 +164,7 @@ def test_a_loss_that_couples_its_samples_only_later_is_found(has_weight, tmp_pat
 
     main, _, log = run(lambda attach, node: train(attach, loss_of, node.on_batch, epochs=9), tmp_path)
     assert "cannot help" in log and "changes its gradient" in log
-    assert all(len(rows) == 12 for rows in main.batches[16:])  # only the step that has shown the change was divided
+    torch.testing.assert_close(main.result, train(Unattached, loss_of, epochs=9))
 
 
 def test_a_loss_that_later_keeps_only_the_easiest_samples_is_found(tmp_path):
@@ -176,7 +176,7 @@ def test_a_loss_that_later_keeps_only_the_easiest_samples_is_found(tmp_path):
 
     main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch, epochs=5), tmp_path)
     assert other.rows and "changes its gradient" in log
-    assert all(len(rows) == 12 for rows in main.batches[16:])
+    torch.testing.assert_close(main.result, train(Unattached, loss_of, epochs=5))
 
 
 @pytest.mark.parametrize(
