@@ -12,10 +12,12 @@ import psutil
 import pytest
 import torch
 
-from benchmarks import demo
+from benchmarks.demo import __main__ as demo
+from benchmarks.demo.nodes import read_until
+from benchmarks.demo.project import MIN_STEPS, write_project
+from benchmarks.demo.runs import JOINED_LINE
 from examples import char_lm
 from geartrain.reports.loader import read_runs
-from geartrain.reports.ranking import rank_runs
 from tests.job_server import require_nats_server
 
 ROOT = Path(__file__).parents[2]
@@ -53,7 +55,7 @@ def test_demo_trains_twice_survives_a_killed_node_and_compares(workdir, monkeypa
     monkeypatch.setenv("GEARTRAIN_POOL", str(workdir / "users-pool"))
     monkeypatch.setenv("DEMO_TEST", str(workdir))
     # So short a job would end without the second node, unless it waits for it.
-    demo.run_demo(seconds_alone=0, run_options=["--min-nodes", "2"], seeds=1)
+    demo.run_demo(seconds_alone=0, run_options=["--min-nodes", "2"], pool_steps=4)
     assert [line for line in capsys.readouterr().out.splitlines() if len(line) > 80] == []
     assert not (workdir / "users-pool").exists()
     assert not [process for process in processes_with(str(workdir)) if "geartrain-demo-" in str(process.environ())]
@@ -62,18 +64,19 @@ def test_demo_trains_twice_survives_a_killed_node_and_compares(workdir, monkeypa
     alone, pool = read_training(out)
     assert alone["held_out_loss"] < 0.65 * math.log(256)
     assert pool["held_out_loss"] == pytest.approx(alone["held_out_loss"], rel=0.03)
-    demo.write_project(workdir / "project", demo.MIN_STEPS)
+    assert not [message for message in pool["messages"] if "dropped" in message]
+    write_project(workdir / "project", MIN_STEPS)
     model = char_lm.CharLM()
     model.load_state_dict(torch.load(out / "model.pt"))
     loss = char_lm.next_byte_loss(model, char_lm.read_windows(workdir / "project" / "held-out.txt"))
     assert loss.item() == pytest.approx(pool["held_out_loss"], abs=1e-3)
 
-    compared = read_runs([out / "compare"])
-    reached_target = {run.setup.strategy for run in compared if not run.error and run.quality.metric >= 0.9}
-    assert reached_target >= {"parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"}
-    (verdict,) = rank_runs(compared)
-    assert verdict.one_worker.batch < 128
-    assert (out / "report.html").read_text().count("<article") == 2
+    strategies = {"parameter_server", "peer_to_peer", "ddp:exchange=ring", "gear"}
+    for part, engine, workers in (("measured", "real", 2), ("simulated", "simulated", 8)):
+        runs = read_runs([out / part])
+        assert {run.setup.strategy for run in runs} == strategies
+        assert {(run.setup.engine, run.setup.workers, run.error) for run in runs} == {(engine, workers, None)}
+    assert (out / "report.html").read_text().count("<article") == 3
 
 
 def start_demo(workdir):
@@ -107,7 +110,7 @@ def test_whole_demo_with_default_options(workdir):
 @pytest.mark.timeout(900)
 def test_ctrl_c_leaves_no_process(workdir):
     with start_demo(workdir) as process:
-        demo.read_until(process, demo.JOINED_LINE.pattern)
+        read_until(process, JOINED_LINE.pattern)
         os.killpg(process.pid, signal.SIGINT)
         process.communicate()
     assert process.returncode == 130

@@ -1,0 +1,1 @@
+"""`make demo`. It only types the commands that a user would, kills a node, and keeps time."""
