@@ -28,12 +28,13 @@ FILES = [example for examples in EXAMPLES.values() for example in examples if ex
 # The page, how the command or the file's name begins, and why it does not run here.
 EXCEPTIONS = [
     ("README.md", "make ", "installs packages, and runs these tests"),
+    ("README.md", "pip ", "installs packages; see tests/test_wheel.py"),
     ("README.md", "geartrain compare", "research/lesson.md runs it"),
     ("index.md", "", "needs two nodes; test_chat_page.py runs such a job"),
     (
         "README.md",
         ("geartrain invite", "geartrain join", "geartrain run", "geartrain train"),
-        "needs several nodes and a download; test_chat_page.py runs such a job",
+        "needs several nodes; test_chat_page.py and tests/pool run such jobs",
     ),
     ("start/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
     (
