@@ -41,6 +41,7 @@ RESERVE_BYTES = 200_000_000
 
 _TICK_NS = 20_000_000  # within which a file system may give two writes the same time
 _SHOWN_PATHS = 3
+_INCLUDE = "`geartrain run --include {}`"
 _REMEDY = "to leave files out, use `geartrain run --exclude PATH`"
 
 _Signature = tuple[int, ...]
@@ -247,8 +248,8 @@ class MirroredFolder:
             more = f" and {len(unsent) - len(shown)} more" if len(unsent) > len(shown) else ""
             self._warn(
                 f"{self._machine_names[machine]} has looked for {', '.join(shown)}{more}, which only this machine has, "
-                f"so it may train something else. Use `geartrain run --include {' --include '.join(shown)}`, "
-                "which also takes a whole folder, or --exclude for what that machine does not need"
+                f"so it may train something else. Send each file or folder, as in {_INCLUDE.format(shown[0])}, "
+                "or use `geartrain run --exclude PATH` for what that machine does not need"
             )
         return bool(unsent)
 
