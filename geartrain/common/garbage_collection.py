@@ -6,6 +6,8 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+_has_frozen_objects = False  # remembered, because counting them takes as long as a collection
+
 
 @contextmanager
 def collect_garbage_less_often(threshold: int) -> Iterator[None]:
@@ -21,11 +23,15 @@ def collect_garbage_less_often(threshold: int) -> Iterator[None]:
 @contextmanager
 def collect_only_new_garbage() -> Iterator[None]:
     """Hide all older objects from collections within the block. With PyTorch, a pass over them takes 0.1 s."""
-    if gc.get_freeze_count():  # whoever has frozen objects wants them to stay so
+    global _has_frozen_objects
+    _has_frozen_objects = _has_frozen_objects or gc.get_freeze_count() > 0
+    if _has_frozen_objects:  # whoever has frozen them wants them to stay so
         yield
         return
     gc.freeze()
+    _has_frozen_objects = True
     try:
         yield
     finally:
         gc.unfreeze()
+        _has_frozen_objects = False

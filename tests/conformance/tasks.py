@@ -43,6 +43,7 @@ class IntegerGradTask(Task):
 
     name = "golden"
     source = "made for tests"
+    coupled_loss = False  # saves the split test in each of thousands of cases
 
     awkward: bool = False
 
@@ -84,6 +85,7 @@ class SequentialIntegerGradTask(Task):
 
     name = "chain"
     source = "made for tests"
+    coupled_loss = False
 
     awkward: bool = False
 
@@ -121,6 +123,7 @@ class CurveFitTask(Task):
 
     name = "curve"
     source = "made for tests"
+    coupled_loss = False
 
     dtype: torch.dtype = torch.float32
     rate: float = 0.01
