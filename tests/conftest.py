@@ -15,6 +15,7 @@ import pytest
 import torch
 from hypothesis.internal.conjecture import providers
 
+from geartrain.common.garbage_collection import freeze_objects
 from geartrain.common.usercode.loader import import_folders
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.compare.conformance.preflight import PreflightCheck
@@ -43,14 +44,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Iterator[None]:
+def pytest_collection(session: pytest.Session) -> Iterator[None]:
     """Exclude objects loaded during collection from garbage collection, which saves much test time."""
     gc.disable()
     try:
         return (yield)
     finally:
-        preload_used_libraries()
-        gc.freeze()
+        preload_used_libraries(session.items)
+        freeze_objects()
         gc.enable()
 
 

@@ -14,8 +14,10 @@ from torch.utils.data import DataLoader
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
+from geartrain.core.task import sharing
 from geartrain.strategies import general_strategies, parse
 from tests.architectures import ARCHITECTURES
+from tests.conformance.cases import is_preset
 from tests.plain_loop import grouped_adamw, train_plain, warmup_decay
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference/architectures.md"
@@ -53,7 +55,7 @@ STRATEGIES = {
 """The number of workers for each strategy."""
 
 WAYS_TO_SPLIT = ("ddp", "fsdp", "tensor_parallel", "pipeline", "spp")
-"""One strategy for each way to take a model apart. CI runs the others only on Llama."""
+"""One strategy for each way to take a model apart. CI runs the others only on Llama, and no presets."""
 
 ONE_PER_FAMILY = ("llama", "mixtral", "bert", "t5", "vit", "timm/convnext_tiny")
 """CI splits these in every way. It tests the other models with tensor parallelism, which depends most on the layers."""
@@ -112,7 +114,7 @@ def write_table(table):
 
 def runs_in_ci(name, strategy):
     if name == "llama":
-        return True
+        return not is_preset(strategy)
     if name in ONE_PER_FAMILY:
         return strategy.startswith(WAYS_TO_SPLIT)
     return strategy.startswith("tensor_parallel")
@@ -127,7 +129,24 @@ def case(name, strategy):
     return pytest.param(name, strategy, marks=marks)
 
 
+SPLIT_TEST_RESULTS = {}
+
+
+@pytest.fixture
+def one_split_test(name, monkeypatch):
+    """Test each architecture's loss only for its first strategy. The test takes longer than the training."""
+    run_split_test = sharing.fixed_sharing_of_model
+
+    def run_once(task, limit, model):
+        if (name, limit) not in SPLIT_TEST_RESULTS:
+            SPLIT_TEST_RESULTS[name, limit] = run_split_test(task, limit, model)
+        return SPLIT_TEST_RESULTS[name, limit]
+
+    monkeypatch.setattr(sharing, "fixed_sharing_of_model", run_once)
+
+
 @pytest.mark.extended
+@pytest.mark.usefixtures("one_split_test")
 @pytest.mark.parametrize(("name", "strategy"), [case(name, text) for name in ARCHITECTURES for text in STRATEGIES])
 def test_outcome_is_the_documented_one(name, strategy):
     pytest.importorskip("timm" if name.startswith("timm/") else "transformers")
@@ -135,6 +154,7 @@ def test_outcome_is_the_documented_one(name, strategy):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("one_split_test")
 @pytest.mark.parametrize(("name", "strategy"), [case(name, "gear:speeds=1-1") for name in ARCHITECTURES])
 def test_gears_of_equal_speed_equal_plain_loop(name, strategy):
     """Clipping is off, because each gear clips its own gradient."""

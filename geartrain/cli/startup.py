@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 
-from geartrain.common.garbage_collection import collect_garbage_less_often
+from geartrain.common.garbage_collection import collect_garbage_less_often, freeze_objects
 
 _GC_THRESHOLD = 2_000_000
 
@@ -22,7 +22,7 @@ def long_lived_objects() -> Iterator[None]:
     """
     with collect_garbage_less_often(_GC_THRESHOLD):
         yield
-        gc.freeze()
+        freeze_objects()
 
 
 @atexit.register

@@ -20,6 +20,13 @@ def collect_garbage_less_often(threshold: int) -> Iterator[None]:
         gc.set_threshold(*previous)
 
 
+def freeze_objects() -> None:
+    """Exclude all existing objects from garbage collection."""
+    global _has_frozen_objects
+    gc.freeze()
+    _has_frozen_objects = True
+
+
 @contextmanager
 def collect_only_new_garbage() -> Iterator[None]:
     """Hide all older objects from collections within the block. With PyTorch, a pass over them takes 0.1 s."""
@@ -28,8 +35,7 @@ def collect_only_new_garbage() -> Iterator[None]:
     if _has_frozen_objects:  # whoever has frozen them wants them to stay so
         yield
         return
-    gc.freeze()
-    _has_frozen_objects = True
+    freeze_objects()
     try:
         yield
     finally:

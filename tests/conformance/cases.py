@@ -279,6 +279,23 @@ def one_per_family(texts):
     return list(by_name.values())
 
 
+PRESETS = {
+    *("hsdp", "zero1", "zero2", "zero3", "megatron", "dt_fm", "galvatron", "osdp", "paro"),
+    *("fedavg", "streaming_diloco", "cocod_sgd", "dasgd"),
+    *("gtop_k", "qsgd", "terngrad", "sign_sgd", "pipe_sgd"),
+}
+"""Strategies that only choose options of the worker or the hooks that `parallel`, `diloco` and `top_k` have too."""
+
+
+def is_preset(text: str) -> bool:
+    return text.partition(":")[0] in PRESETS
+
+
+def trainer_cases(texts) -> list:
+    """Return the cases of a test of the trainer with each strategy. CI leaves the `PRESETS` to `make soak`."""
+    return [matrix_case(text, in_ci=not is_preset(text)) for text in texts]
+
+
 def covering_variants(texts: list[str]) -> set[str]:
     """Return variants that together have every strategy in `texts` with each of its options and codecs.
 
