@@ -31,6 +31,16 @@ def matrix_case(*values, in_ci: bool):
     return pytest.param(*values, marks=[] if in_ci else [pytest.mark.slow])
 
 
+def slow(*values):
+    """Return a case that CI leaves to `make soak`, because it runs another of its kind."""
+    return matrix_case(*values, in_ci=False)
+
+
+def seeds(count: int, *, in_ci: int):
+    """Return the seeds of a property test, of which CI runs `in_ci`."""
+    return [matrix_case(seed, in_ci=seed < in_ci) for seed in range(count)]
+
+
 def tier_of(item: pytest.Item) -> str:
     if item.get_closest_marker("slow"):
         return "slow"

@@ -11,7 +11,9 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import geartrain as gt
 from geartrain.strategies import parse
+from tests.conformance.cases import FAMILY_STRATEGIES
 from tests.recipes.recipes import plain_diloco
+from tests.tiers import matrix_case
 from tests.trainer.loops import ATTACHABLE, data, run
 
 
@@ -87,10 +89,17 @@ def load(model, saved, how, folder):
             parameter.data.copy_(value)
 
 
+ROLLBACKS = [
+    matrix_case(text, how, load_step, in_ci=how == "data" or parse(text).name in FAMILY_STRATEGIES)
+    for text in ATTACHABLE
+    if parse(text).effect != "lossy"  # without residuals
+    for how, load_step in [("method", 8), ("dcp", 7), ("rebind", 6), ("data", 8), ("data", 9)]
+]
+
+
 @pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-@pytest.mark.parametrize(("how", "load_step"), [("method", 8), ("dcp", 7), ("rebind", 6), ("data", 8), ("data", 9)])
-@pytest.mark.parametrize("text", [text for text in ATTACHABLE if parse(text).effect != "lossy"])  # without residuals
+@pytest.mark.parametrize(("text", "how", "load_step"), ROLLBACKS)
 def test_a_rollback_stays_if_no_gradient_follows(text, how, load_step, tmp_path):
     def main(ctx):
         model = make_model()

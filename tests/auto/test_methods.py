@@ -15,6 +15,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.papers.stanza.method import Stanza
 from geartrain.simulator.costs.model import CostModel
 from tests.auto.jobs import FAST, job_of, make_task, plain_loop, with_server
+from tests.tiers import slow
 
 LINK = cpu_cluster(1, "100 Mbit/s", "20 us")
 BATCH = 48
@@ -66,7 +67,7 @@ def test_vgg_on_ethernet_is_as_fast_as_with_stanza():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", ["stanza", "spp", "one_weird_trick"])
+@pytest.mark.parametrize("name", [slow("stanza"), "spp", slow("one_weird_trick")])
 def test_chosen_method_trains_evaluates_and_resumes_like_a_plain_loop(name, only, tmp_path):
     only(name)
     task = cnn_task(eval_data=TensorDataset(IMAGES[:8], torch.arange(8) % 4))

@@ -21,6 +21,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
     CONVERGENCE_STEPS,
     EXEMPTIONS,
+    FAMILY_STRATEGIES,
     NATIVE_COLLECTIVE_STRATEGIES,
     NEEDS_LINEAR_PAIRS,
     REAL_VARIANTS,
@@ -28,7 +29,6 @@ from tests.conformance.cases import (
     SKIPPED_BY_EFFECT,
     VARIANTS,
     check_applies,
-    covering_variants,
     equivalence_cases,
     integer_task,
     one_per_family,
@@ -132,8 +132,16 @@ def equivalence_id(value):
     return f"{value.special_case} {value.relation} {value.reference}" if isinstance(value, Equivalence) else None
 
 
+def equivalence_case(limit, workers):
+    """CI runs every equivalence on two workers or its own count, and one strategy per family on the others too."""
+    in_ci = workers in (2, limit.num_workers) or limit.special_case.name in FAMILY_STRATEGIES
+    return matrix_case(limit, workers, in_ci=in_ci)
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize(("limit", "workers"), equivalence_cases(1, 2, 4), ids=equivalence_id)
+@pytest.mark.parametrize(
+    ("limit", "workers"), [equivalence_case(*cell) for cell in equivalence_cases(1, 2, 4)], ids=equivalence_id
+)
 def test_declared_equivalences_hold(limit, workers):
     assert_passed(checks(integer_task(limit.special_case), workers).check_declared_equivalence(limit))
     if workers <= 2:  # a sum of two has one order only
@@ -143,10 +151,13 @@ def test_declared_equivalences_hold(limit, workers):
 
 
 def worker_cases(check, *counts):
-    """CI runs every variant on three workers, and the covering ones on the other counts too."""
-    covering = covering_variants(variants_for_check(check))
-    cases = variant_worker_cases(check, *counts)
-    return [matrix_case(text, workers, in_ci=workers == 3 or text in covering) for text, workers in cases]
+    """CI runs every variant on three workers, or else on the other counts, and one per family on all."""
+    on_three = variants_for_check(check, 3)
+    on_all = one_per_family(on_three)
+    return [
+        matrix_case(text, workers, in_ci=workers == 3 or text in on_all or text not in on_three)
+        for text, workers in variant_worker_cases(check, *counts)
+    ]
 
 
 @pytest.mark.extended_unless(workers=[3], text=one_per_family(variants_for_check("counted_bytes", 3)))

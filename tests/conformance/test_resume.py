@@ -26,16 +26,19 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
+    FAMILY_STRATEGIES,
     check_applies,
     one_per_family,
     real_engine,
     strategy_variants,
     supports_worker_count,
+    trainer_cases,
     variant_cases,
     variants_for_check,
 )
 from tests.conformance.harness import CLUSTER, op_without_id, with_resolved_strategy
 from tests.conformance.tasks import CurveFitTask
+from tests.tiers import matrix_case
 
 ENGINE = SimulatedEngine(Roofline())
 JITTERY = CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node="all", jitter=0.2),))})
@@ -131,7 +134,7 @@ EXACT_RESIZABLE_STRATEGIES = [
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", EXACT_RESIZABLE_STRATEGIES)
+@pytest.mark.parametrize("name", trainer_cases(EXACT_RESIZABLE_STRATEGIES))
 def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
     """The global batches are the same, so only the summation order differs."""
     exact_variants = [text for text in strategy_variants(name) if parse(text).effect == "exact"]
@@ -163,8 +166,14 @@ RESIZED_VARIANTS = [
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])
-@pytest.mark.parametrize("text", RESIZED_VARIANTS)
+@pytest.mark.parametrize(
+    ("text", "before", "after"),
+    [
+        matrix_case(text, before, after, in_ci=after == 2 or parse(text).name in FAMILY_STRATEGIES)
+        for text in RESIZED_VARIANTS
+        for before, after in [(2, 3), (3, 2)]
+    ],
+)
 def test_resized_run_keeps_training_progress(text, before, after, tmp_path):
     """The next global batch is the same. Its loss is only close, because replicas may have diverged."""
     whole = train(text, tmp_path / "whole", 5, workers=before, every=4)

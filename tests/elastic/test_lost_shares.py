@@ -17,6 +17,7 @@ import geartrain as gt
 from geartrain.attach.guards import misuse
 from tests.elastic.memory import MemoryServer
 from tests.elastic.test_node import PATIENCE, in_thread, results_of
+from tests.tiers import seeds
 from tests.trainer.example_loops import Unattached
 
 BATCH = 6
@@ -192,7 +193,7 @@ def test_a_share_stays_owed_if_the_script_leaves_its_epoch_before_it_has_trained
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", seeds(25, in_ci=8))
 def test_each_sample_is_trained_once_per_epoch_after_random_faults(seed):
     draw = random.Random(seed)
     kind = draw.choice(list(KINDS))

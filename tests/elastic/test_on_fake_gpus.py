@@ -13,6 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from tests.fake_cuda import activity, streams
 from tests.fake_cuda.processes import run_nodes_with_fake_gpus, with_fake_gpu
 from tests.job_server import start_server
+from tests.tiers import slow
 
 pytestmark = [
     pytest.mark.multi,
@@ -40,7 +41,7 @@ def run_job(folder, node, min_nodes=2):
         return run_nodes_with_fake_gpus(node, server.invite.encode())
 
 
-@pytest.mark.parametrize("loop", ["attach", "train", "Trainer", "Lightning"])
+@pytest.mark.parametrize("loop", ["attach", "train", slow("Trainer"), slow("Lightning")])
 def test_shares_follow_the_speed_of_the_gpus(loop, gpu_loops, tmp_path):
     def node(index):
         streams.stop_host_time()
@@ -55,9 +56,9 @@ def test_shares_follow_the_speed_of_the_gpus(loop, gpu_loops, tmp_path):
 @pytest.mark.parametrize(
     ("loop", "strategy", "options"),
     [
-        ("attach", "ddp", {}),
+        slow("attach", "ddp", {}),
         ("attach", LOOK_AHEAD, {}),
-        ("train", "ddp:codec=int4", {"reads_more": True}),
+        slow("train", "ddp:codec=int4", {"reads_more": True}),
         ("train", LOOK_AHEAD, {"reads_more": True}),
         ("train", "local_sgd:period=4", {}),
         ("Trainer", LOOK_AHEAD, {}),

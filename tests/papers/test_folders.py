@@ -15,6 +15,7 @@ from geartrain.papers.readme import PAPERS_FOLDER, paper_folder, paper_names, re
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.conformance.gathered import STRATEGY_SOURCE
 from tests.python_path import python_path
+from tests.tiers import slow
 
 ROOT = Path(__file__).parents[2]
 
@@ -102,7 +103,7 @@ def run_commands(copy, *commands):
 @pytest.mark.multi
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("removed", ["cocod-sgd", "galvatron"])  # the baseline of dasgd; it extends the layout search
+@pytest.mark.parametrize("removed", ["cocod-sgd", slow("galvatron")])  # dasgd's baseline; it extends the layout search
 def test_the_rest_works_without_a_paper(copy, removed):
     shutil.rmtree(copy / paper_folder(removed).name)
     strategies, papers, _, predicted, comparison = run_commands(

@@ -13,6 +13,7 @@ import torch
 
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from tests.pool.machines import PATIENCE, Machines
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -90,7 +91,7 @@ def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tm
     assert main["random"] != other["random"]
 
 
-@pytest.mark.parametrize("group", ["own group", "no group"])
+@pytest.mark.parametrize("group", [slow("own group"), "no group"])
 def test_an_attached_script_equals_torchrun(pool, project, tmp_path, group):
     (project / "attached.py").write_text(ATTACHED)
     pool.run("main", "run", "--nodes", 2, "attached.py", group)

@@ -176,7 +176,7 @@ def run_on_ray(tmp_path, script):
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow
 def test_ray_train_job_runs(tmp_path):
     assert "powersgd" in run_on_ray(tmp_path, block("on_ray.py"))
 

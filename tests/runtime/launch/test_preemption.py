@@ -256,7 +256,7 @@ def test_ctrl_c_interrupts_a_preempted_run(tmp_path):
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow  # CI kills a worker in tests/faults/test_chaos.py
 def test_torchrun_restarts_both_hosts_after_a_worker_is_killed(tmp_path):
     port = free_port()
 

@@ -16,6 +16,7 @@ from geartrain.common.errors import ConfigurationError, OutputError, RunError
 from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.reports.loader import read_run
 from geartrain.strategies import general_strategies
+from tests.conformance.cases import trainer_cases
 
 INPUTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
 TARGETS = INPUTS.sin()
@@ -70,7 +71,7 @@ def test_result_matches_plain_loop(strategy, tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", list(general_strategies()))
+@pytest.mark.parametrize("name", trainer_cases(general_strategies()))
 def test_returned_model_is_the_evaluated_one(name, tmp_path):
     """The second call resumes after the last step, as after a crash during the final evaluation."""
     options = {"strategy": name, "workers": 1 if name == "single" else 2, "batch": 32, "steps": 3, "out": tmp_path}

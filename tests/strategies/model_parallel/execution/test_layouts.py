@@ -19,6 +19,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
+from tests.tiers import seeds
 
 
 def random_layout(rng, *, experts):
@@ -65,7 +66,7 @@ def random_layout(rng, *, experts):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(16, in_ci=6))
 def test_random_layout_matches_plain_loop(seed):
     rng, name = random.Random(seed), "mixtral" if seed % 2 else "llama"
     strategy, workers = random_layout(rng, experts=name == "mixtral")
