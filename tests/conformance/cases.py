@@ -4,7 +4,6 @@ The tables here are for the core. A paper extends them by tables of the same nam
 """
 
 from collections.abc import Mapping, Set
-from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -223,7 +222,6 @@ def strategy_variants(name: str) -> list[str]:
     return VARIANTS.get(name, [name])
 
 
-@cache
 def variants_for_check(check: str, workers: int = 1) -> list[str]:
     """Return all strategy variants to which `check` applies and that support `workers` workers."""
     return [

@@ -34,6 +34,7 @@ from tests.conformance.cases import (
     one_per_family,
     real_engine,
     strategy_variants,
+    supports_worker_count,
     variant_cases,
     variant_worker_cases,
     variants_for_check,
@@ -213,13 +214,14 @@ def test_matches_single_process_on_global_batch(text, dtype, tolerance):
     )
 
 
-def covered_by_resume_tests(text):
-    """Whether `test_resume` compares the whole history of several workers."""
-    return text in variants_for_check("resume", 3) and check_applies(parse(text).name, "same_history")
+# For these, `test_resume` compares the whole history of several workers.
+COVERED_BY_RESUME_TESTS = {
+    text for text in variants_for_check("resume", 3) if check_applies(parse(text).name, "same_history")
+}
 
 
 @pytest.mark.parametrize(
-    "text", [text for text in variants_for_check("resume", 2) if not covered_by_resume_tests(text)]
+    "text", [text for text in variants_for_check("resume", 2) if text not in COVERED_BY_RESUME_TESTS]
 )
 def test_resuming_from_state_dict_matches_uninterrupted(text):
     assert_passed(checks(CurveFitTask(), 2).check_resume(parse(text)))
@@ -234,7 +236,7 @@ def test_unused_frozen_and_tied_parameters(text, workers):
 @pytest.mark.extended
 @pytest.mark.parametrize("text", variants_for_check("hooks_gone"))
 def test_close_removes_hooks_and_gradients(text):
-    workers = 2 if text in variants_for_check("hooks_gone", 2) else 1
+    workers = 2 if supports_worker_count(parse(text), 2) else 1
     for result in train(SIMULATED, parse(text), integer_task(parse(text), awkward=True), workers):
         assert result.get("hooks", 0) == 0 and result.get("gradients", 0) == 0
 
@@ -242,7 +244,7 @@ def test_close_removes_hooks_and_gradients(text):
 @pytest.mark.extended
 @pytest.mark.parametrize("text", variant_cases(variants_for_check("meta")))
 def test_meta_tensors_take_the_same_time_and_bytes(text):
-    workers = 3 if text in variants_for_check("meta", 3) else 1
+    workers = 3 if supports_worker_count(parse(text), 3) else 1
     main = StepRunner(parse(text), integer_task(parse(text)), steps=2, batch=8)
     shapes, numbers = run(SIMULATED, main, workers, meta=True), run(SIMULATED, main, workers)
     assert shapes.results[0]["losses"] == [None, None]

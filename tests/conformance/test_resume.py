@@ -103,7 +103,7 @@ REPEATABLE_VARIANTS = [text for text in variants_for_check("resume") if check_ap
 @pytest.mark.parametrize("text", variant_cases(REPEATABLE_VARIANTS))
 def test_resumed_run_matches_uninterrupted(text, tmp_path):
     """A method with a warm-up and a period must exchange before the checkpoint and after it, or lost state is moot."""
-    workers = 3 if text in variants_for_check("resume", 3) else 1
+    workers = 3 if supports_worker_count(parse(text), 3) else 1
     how = {"workers": workers, "task": DropoutTask(), "every": 7}
     whole = train(text, tmp_path / "whole", 14, **how)
     resumed = train(text, tmp_path / "resumed", 14, **how, resume=list_checkpoints(tmp_path / "whole")[0])
