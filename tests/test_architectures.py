@@ -54,7 +54,7 @@ STRATEGIES = {
 }
 """The number of workers for each strategy."""
 
-WAYS_TO_SPLIT = ("ddp", "fsdp", "tensor_parallel", "pipeline", "spp")
+WAYS_TO_SPLIT = ("fsdp", "tensor_parallel", "pipeline")
 """One strategy for each way to take a model apart. CI runs the others only on Llama, and no presets."""
 
 ONE_PER_FAMILY = ("llama", "mixtral", "bert", "t5", "vit", "timm/convnext_tiny")

@@ -221,7 +221,7 @@ def test_the_library_alone_trains_saves_and_resumes(run_library, tmp_path):
         ("attach", 2),
         # `attach` runs between replicas, so it takes four processes for a replica to have two shards.
         pytest.param("attach", 4, marks=pytest.mark.slow),
-        pytest.param("train", 2, marks=pytest.mark.extended),
+        pytest.param("train", 2, marks=pytest.mark.slow),
     ],
 )
 def test_the_library_alone_works_under_torchrun(run_library, function, processes, tmp_path):

@@ -16,6 +16,7 @@ from geartrain.common.errors import (
 )
 from tests.cli.calls import assert_rejected
 from tests.printed_text import unwrapped
+from tests.tiers import matrix_case
 
 DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--steps", "2"]
 ONE = [*DIGITS, "--strategies", "ddp"]
@@ -179,8 +180,14 @@ def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", ["COLUMNS", "LINES", "TERMINAL_WIDTH"])
-@pytest.mark.parametrize("value", ["0", "-1", "abc", "99999999999", ""])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        matrix_case(name, value, in_ci=name == "COLUMNS" or value == "abc")
+        for name in ["COLUMNS", "LINES", "TERMINAL_WIDTH"]
+        for value in ["0", "-1", "abc", "99999999999", ""]
+    ],
+)
 def test_invalid_terminal_size_is_ignored(name, value, capsys, monkeypatch):
     whole = run_cli(capsys, "list", "clusters")[1]
     monkeypatch.setenv(name, value)

@@ -277,8 +277,9 @@ def one_per_family(texts):
     return list(by_name.values())
 
 
+LAYOUT_PRESETS = {"hsdp", "zero1", "zero2", "zero3", "megatron", "dt_fm", "galvatron", "osdp", "paro"}
 PRESETS = {
-    *("hsdp", "zero1", "zero2", "zero3", "megatron", "dt_fm", "galvatron", "osdp", "paro"),
+    *LAYOUT_PRESETS,
     *("fedavg", "streaming_diloco", "cocod_sgd", "dasgd"),
     *("gtop_k", "qsgd", "terngrad", "sign_sgd", "pipe_sgd"),
 }
@@ -292,6 +293,13 @@ def is_preset(text: str) -> bool:
 def trainer_cases(texts) -> list:
     """Return the cases of a test of the trainer with each strategy. CI leaves the `PRESETS` to `make soak`."""
     return [matrix_case(text, in_ci=not is_preset(text)) for text in texts]
+
+
+def family_cases(texts) -> list:
+    """Return the cases of a test that repeats what others check. CI runs `one_per_family`."""
+    texts = list(texts)
+    in_ci = one_per_family(texts)
+    return [matrix_case(text, in_ci=text in in_ci) for text in texts]
 
 
 def covering_variants(texts: list[str]) -> set[str]:

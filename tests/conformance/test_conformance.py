@@ -30,6 +30,7 @@ from tests.conformance.cases import (
     VARIANTS,
     check_applies,
     equivalence_cases,
+    family_cases,
     integer_task,
     one_per_family,
     real_engine,
@@ -53,7 +54,7 @@ from tests.conformance.harness import (
 )
 from tests.conformance.tasks import CurveFitTask, DigitsWithLR, InfiniteLossTask, IntegerGradTask
 from tests.strategies.model_parallel.pipelines import PairedLinearTask
-from tests.tiers import matrix_case
+from tests.tiers import matrix_case, slow
 
 CHECKS = {
     "several_workers",
@@ -115,9 +116,9 @@ def test_single_rank_matches_plain_loop(text, task):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variant_cases(variants_for_check("same_history", 3)))
+@pytest.mark.parametrize("text", family_cases(variants_for_check("same_history", 3)))
 def test_same_seed_same_history(text):
-    """Also holds when the simulator does not reuse op costs recorded in earlier steps."""
+    """Also without the op costs of earlier steps. `test_resume` compares two histories of every variant."""
     main = StepRunner(parse(text), CurveFitTask(), steps=3, batch=8)
     engine = SimulatedEngine(DEFAULT_COMPUTE)
     first = run(engine, main, 3)
@@ -203,7 +204,7 @@ def test_more_ranks_than_elements_in_some_tensors(text):
 @pytest.mark.parametrize(
     ("dtype", "tolerance"),
     # Twenty steps of sums in another order; Adam divides by the root of small second moments, which enlarges it.
-    [(torch.float32, 2e-4), (torch.float64, 1e-12)],
+    [slow(torch.float32, 2e-4), (torch.float64, 1e-12)],
     ids=["float32", "float64"],
 )
 def test_matches_single_process_on_global_batch(text, dtype, tolerance):
@@ -293,9 +294,14 @@ CONVERGENCE_STRATEGIES = [
 """Strategies to check for convergence. Exact ones match `ddp`, as tested above."""
 
 
+def is_from_paper(name):
+    return STRATEGY_REGISTRY[name].kind.__module__.startswith("geartrain.papers.")
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("name", CONVERGENCE_STRATEGIES)
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=not is_from_paper(name)) for name in CONVERGENCE_STRATEGIES])
 def test_digits_converges(name):
+    """In CI, a paper's strategy must give the recorded results of its experiment instead."""
     text = strategy_variants(name)[0]
     workers = 2 if text in variants_for_check("converges", 2) else 1
     # Sign descent moves each weight by the full learning rate, so it needs a smaller one. Stale gradients make

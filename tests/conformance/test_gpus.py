@@ -8,6 +8,7 @@ from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.core.task.batch import Batch
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.strategies import STRATEGY_REGISTRY, parse
+from tests.conformance.cases import LAYOUT_PRESETS
 from tests.conformance.gpu_runs import (
     nccl_threads,
     run_attached,
@@ -20,6 +21,7 @@ from tests.conformance.gpu_runs import (
 )
 from tests.fake_cuda.nccl import unmatched_messages
 from tests.fake_cuda.processes import ProcessError, StreamRaceError, launch_with_fake_gpus
+from tests.tiers import matrix_case
 
 pytestmark = [pytest.mark.multi, pytest.mark.usefixtures("workdir")]
 
@@ -83,7 +85,7 @@ def assert_nccl_carries_messages(ranks):
 
 
 @pytest.mark.extended_unless(name=["ddp", "fsdp"])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name not in LAYOUT_PRESETS) for name in NAMES])
 def test_strategy_trains_as_on_the_cpu_and_follows_the_rules_of_gpus(name):
     ranks = assert_gpu_matches_cpu(run_train, name)
     assert not unmatched_messages(nccl_threads(ranks)), "it needs NCCL to buffer messages"

@@ -17,7 +17,7 @@ from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import general_strategies, parse
 from geartrain.trainer.loop.trainer import Trainer
-from tests.conformance.cases import real_engine, trainer_cases
+from tests.conformance.cases import family_cases, real_engine, trainer_cases
 from tests.conformance.harness import run
 from tests.plain_loop import grouped_adamw, lm_loss, padded_samples, train_plain, warmup_decay
 
@@ -172,7 +172,7 @@ def train_and_resume(strategy, recipe, folder, resumed_workers=2):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", trainer_cases(ALL))
+@pytest.mark.parametrize("strategy", family_cases(ALL))
 def test_strategy_learns_and_resumes_exactly(strategy, tmp_path):
     assert_learns_and_resumes_exactly(strategy, LLAMA, tmp_path)
 

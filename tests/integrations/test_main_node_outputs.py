@@ -66,7 +66,7 @@ def joined(batches):
     return sorted(row for rows in batches for row in rows)
 
 
-@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name != "accelerate") for name in restarted_job.SCRIPTS])
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name == "transformers") for name in restarted_job.SCRIPTS])
 def test_the_main_node_has_the_outputs_of_a_single_process(name, job_server, tmp_path):
     command = [sys.executable, "-m", restarted_job.__name__, name, job_server.invite_path, tmp_path]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=350)

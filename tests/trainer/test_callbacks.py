@@ -12,7 +12,7 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.strategies import general_strategies
-from tests.conformance.cases import trainer_cases
+from tests.conformance.cases import family_cases
 
 INPUTS = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
 BATCH = 8
@@ -110,7 +110,7 @@ def test_metrics_match_plain_loop(strategy, max_norm):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", trainer_cases(general_strategies()))
+@pytest.mark.parametrize("name", family_cases(general_strategies()))
 def test_callbacks_steer_every_strategy_without_changing_it(name, tmp_path):
     task = make_task(loss=lambda model, batch: F.mse_loss(model(batch[0]), batch[0].sin()), coupled_loss=False)
     options = {"strategy": name, "workers": 1 if name == "single" else 2, "batch": 32, "log_every": 1}

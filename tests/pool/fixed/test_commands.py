@@ -51,6 +51,7 @@ def test_model_that_fits_on_no_machine_is_split_by_their_memory(tmp_path):
     torch.testing.assert_close(read_final_weights(project / "run" / "final-weights"), dict(expected))
 
 
+@pytest.mark.slow  # in CI, the demo runs `compare --pool`
 def test_comparison_has_measurements_and_predictions_and_resumes(tmp_path):
     with Machines(tmp_path) as machines:
         machines.add("main", "a", "--address", "127.0.0.1:0")

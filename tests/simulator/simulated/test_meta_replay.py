@@ -107,8 +107,8 @@ COVERING = {count: cases.covering_variants(cases.variants_for_check("shapes_alon
 
 
 def runs_in_ci(strategy, workers):
-    """CI runs each option of each strategy on five workers, and one strategy per family in the other settings."""
-    if strategy not in COVERING[workers]:
+    """CI runs each option of all but the presets on five workers, and one strategy per family in other settings."""
+    if strategy not in COVERING[workers] or cases.is_preset(strategy):
         return False
     return workers == 5 or parse(strategy).name in ("single", *cases.FAMILY_STRATEGIES)
 
