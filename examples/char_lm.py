@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 import geartrain as gt  # 1
 
 EPOCHS = 2
-BATCH_SIZE = 64
+BATCH_SIZE = 256
 SEQ_LEN = 48
 
 
