@@ -243,7 +243,7 @@ def test_close_removes_hooks_and_gradients(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variant_cases(variants_for_check("meta")))
+@pytest.mark.parametrize("text", family_cases(variants_for_check("meta")))
 def test_meta_tensors_take_the_same_time_and_bytes(text):
     workers = 3 if supports_worker_count(parse(text), 3) else 1
     main = StepRunner(parse(text), integer_task(parse(text)), steps=2, batch=8)
