@@ -66,7 +66,8 @@ def test_hosts_resume_from_their_own_disks(tmp_path):
     assert len(results["diloco first is new"]["losses"]) == 12
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(300)
 def test_pipeline_stages_resume_from_their_last_common_checkpoint(tmp_path):
     results = launch(tmp_path, "stages")
     for name, step in {"same": 6, "swapped": 6, "behind": 3, "damaged": 3, "refused": 3}.items():
