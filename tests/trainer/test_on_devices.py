@@ -29,7 +29,7 @@ def torchrun_two_ranks(device, *command, servers=0):
     return done.stdout, done.stderr
 
 
-@pytest.mark.slow  # CI attaches each strategy in tests/conformance/test_gpus.py
+@pytest.mark.slow  # CI attaches strategies on real processes in tests/conformance/test_gpus.py
 @DEVICES
 def test_all_attachable_strategies_train_under_torchrun(device):
     lines, _ = torchrun_two_ranks(device, str(HERE / "every_strategy.py"))
