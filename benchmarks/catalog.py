@@ -47,6 +47,13 @@ BENCHMARKS = (
         needs="BERT-tiny and Pythia-14M from Hugging Face, and python3.11-doc",
     ),
     Benchmark(
+        "default-loss",
+        "convergence.default_loss:excess_losses",
+        25,
+        "the final loss of `auto` on a slow link, also at twice the tuned rate",
+        needs="BERT-tiny and Pythia-14M from Hugging Face, and python3.11-doc",
+    ),
+    Benchmark(
         "encoder-rules",
         "convergence.encoder_rules:recall_at_equal_time",
         9,
