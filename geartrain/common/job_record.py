@@ -58,6 +58,7 @@ class JobSpec(Message):
         is_audited: Whether a node needs an audit before it gets a share.
         fails_on_parts, fails_on_odd_parts: Whether such a part has ended the script of a node in its first test.
             Later tests leave them out.
+        is_split_tested: Whether a verified node has run the whole first test. Later ones repeat only its beginning.
         exchanges_every_step: Only then are shares planned for each step. It is not compared.
         settings: Further options of the main node that the others take over, so they are not compared.
     """
@@ -77,6 +78,7 @@ class JobSpec(Message):
     is_audited: bool = False
     fails_on_parts: bool = False
     fails_on_odd_parts: bool = False
+    is_split_tested: bool = False
     exchanges_every_step: bool = False
     settings: dict[str, JsonValue] = {}
 

@@ -97,6 +97,8 @@ class Audits:
             self._passed.add(member.id)
             self._passed_steps[member.id] = record.step
             del self._failures[member.id]
+            if (member.max_microbatch or math.inf) >= (record.spec.loader_batch or record.spec.batch or 0):
+                record = record.replace(spec=record.spec.replace(is_split_tested=True))  # with batches of full size
             return _with_verdict(record, member.id, is_verified=True)
         self._passed.discard(member.id)
         self._failures[member.id] += 1

@@ -395,7 +395,7 @@ class Coordinator(RoundProtocol):
         """Go on alone, because the loop trains other parameters now. The others join again, and are audited."""
         with self._lock:
             self._audits.forget_passes()
-            record = self.latest.replace(audit_step=None)
+            record = self.latest.replace(audit_step=None, spec=self.latest.spec.replace(is_split_tested=False))
             for member in record.members[1:]:
                 record = record.without(member.id)
             self._cancel_round(after_removal(record))

@@ -94,6 +94,32 @@ def test_a_divisible_loss_needs_no_declaration(loss_of, tmp_path):
     assert "is verified" in log
 
 
+def test_a_later_node_repeats_only_the_beginning_of_the_split_test(tmp_path):
+    has_helped = tmp_path / "has helped"
+
+    def script(node):
+        def on_batch(job, rows):
+            if not node.batches:
+                node.metrics["tests"] = node.num_extra_batches
+            node.on_batch(job, rows)
+            if node.index == 1 and node.batches:
+                has_helped.touch()
+            if node.index == 0 and job.step == 6:
+                elastic = gt.init().elastic
+                while len(elastic.record.members) < 3 and not elastic.waiting_nodes():
+                    time.sleep(0.02)
+
+        while node.index == 2 and not has_helped.exists():
+            time.sleep(0.02)
+        return train(partial(gt.attach, strategy="ddp"), class_weights, on_batch)
+
+    with start_server(tmp_path / "server", min_nodes=2) as server:
+        main, first, later = run_nodes(script, server, tmp_path, count=3, join_step=None)
+    torch.testing.assert_close(main.result, train(Unattached, class_weights))
+    assert later.rows
+    assert later.metrics["tests"] <= first.metrics["tests"] - 4 * 2  # it has divided four batches fewer
+
+
 @pytest.mark.parametrize(("loss_of", "cause"), [(dice, "changes its gradient"), (codebook, "into codebook")])
 def test_the_main_node_trains_alone_what_cannot_be_shared(loss_of, cause, tmp_path):
     main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch), tmp_path)

@@ -54,7 +54,14 @@ from geartrain.core.task.verification.fields import replace_fields
 from geartrain.core.task.verification.loss_forms import LossForms
 from geartrain.core.task.verification.noise import USUAL_CONSTANT
 from geartrain.core.task.verification.rehearsal import CONSTANTS, Conditions, StepOutcome, WatchedStep
-from geartrain.core.task.verification.split import SplitTest, Trial, combine_parts, first_part_size, with_all_passes
+from geartrain.core.task.verification.split import (
+    NUM_TESTED_BATCHES,
+    SplitTest,
+    Trial,
+    combine_parts,
+    first_part_size,
+    with_all_passes,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -168,6 +175,7 @@ class Verifier(LoopObserver):
             divides=not (plan.coupled_loss or job.fails_on_parts),
             reads_denominator=has_one_pass,
             tries_odd_parts=plan.coupled_loss is None and not job.fails_on_odd_parts,
+            num_batches=1 if job.is_split_tested else NUM_TESTED_BATCHES,
         )
         found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
         if found.division is not Division.NOTHING and len(self._left_states.states) == 2:

@@ -59,12 +59,21 @@ class SplitTest:
         divides: False tests only for state, and allows no parts.
         reads_denominator: False if this node could not weight its part by that.
         tries_odd_parts: Whether the first test also tries those. A script that needs pairs may fail on them.
+        num_batches: How many the first test divides at least.
 
     Attributes:
         usual_norm, usual_loss: See `AuditReport`.
     """
 
-    def __init__(self, *, divides: bool = True, reads_denominator: bool = True, tries_odd_parts: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        divides: bool = True,
+        reads_denominator: bool = True,
+        tries_odd_parts: bool = False,
+        num_batches: int = NUM_TESTED_BATCHES,
+    ) -> None:
+        self._num_batches = num_batches
         self._tries_odd_parts = tries_odd_parts
         self._divides = divides
         self._can_read_denominator = reads_denominator
@@ -96,7 +105,7 @@ class SplitTest:
                 if sharing.division is Division.PARTS and (num_divided == 0 or min(map(len, batches)) > 1):
                     sharing = sharing.narrow((yield from self.divide(trial, whole)))
                     num_divided += len(batches)
-            needs_more = len(tested) < 2 or (sharing.division is Division.PARTS and num_divided < NUM_TESTED_BATCHES)
+            needs_more = len(tested) < 2 or (sharing.division is Division.PARTS and num_divided < self._num_batches)
             if sharing.division is Division.NOTHING or not needs_more or index + 1 == 2 * NUM_TESTED_BATCHES:
                 break
         if not tested:
