@@ -183,6 +183,9 @@ BENCHMARKS = (
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
     ),
     Benchmark(
+        "demo", "speed.demo:speedups", 13, "the demo's job against torchrun's DDP", timed=True, needs="nats-server"
+    ),
+    Benchmark(
         "link-speeds",
         "speed.headline.link_speeds:step_times",
         35,
