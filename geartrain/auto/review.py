@@ -209,7 +209,10 @@ class JobReview:
         download = _GRADIENTS_PER_DOWNLOAD * model.transfer(TableRow.EXACT)
         # A few slow steps do not outweigh the gain of those before them.
         if seconds * min(1.0, fmean(steps) / step) > seconds_without:
-            reason = f"against about {format_time(seconds_without)} without, so the job continues without for now"
+            reason = (
+                f"against about {format_time(seconds_without)} without. "
+                "Such machines stand by, and are tried again without a message"
+            )
             is_news = not self._reported_unhelpful.issuperset(member.name for member in others)
             self._reported_unhelpful.update(member.name for member in others)
         elif len(best) == 1 and self._should_time_alone(record, model, seconds, download):

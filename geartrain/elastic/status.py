@@ -187,7 +187,8 @@ def summarize_job(
         state=phase,
         job_id=record.main_id,
         name=spec.name or "job",
-        strategy=spec.strategy,
+        # Alone, `auto` may keep the hooks of a codec, although it rounds nothing.
+        strategy=spec.chooser if spec.chooser and len(record.members) == 1 else spec.strategy,
         step=record.step,
         steps=spec.steps,
         loss=record.loss,
@@ -211,9 +212,10 @@ def _describe_event(event: Event, record: JobRecord) -> str:
     if event.kind != "joined":
         return str(event)
     if record.spec.is_audited and event.node_id != record.main_id:
-        member = record.member(event.node_id)
-        outcome = "and is verified" if member and member.is_verified else "to be verified before it joins"
-        return f"{event.name} arrived after step {event.step}, {outcome}"
+        arrival = f"{event.name} arrived after step {event.step}"
+        if (member := record.member(event.node_id)) is None:  # the record keeps no verdict on a node that has gone
+            return arrival
+        return f"{arrival}, {'and is verified' if member.is_verified else 'to be verified before it joins'}"
     return f"{event.name} has joined at step {event.step + 1}"
 
 

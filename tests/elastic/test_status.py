@@ -60,6 +60,13 @@ def test_node_joins_only_once_it_is_verified():
     assert summarize(audited).events[-1] == "vm arrived after step 1400, and is verified"
     waiting = audited.replace(members=(PC, VM.replace(is_verified=False)))
     assert summarize(waiting).events[-1] == "vm arrived after step 1400, to be verified before it joins"
+    assert summarize(audited.without(VM.id)).events[-1] == "vm arrived after step 1400"
+
+
+def test_auto_names_no_codec_while_the_main_node_is_alone():
+    record = RECORD.replace(spec=RECORD.spec.replace(chooser="auto", strategy="ddp:codec=int4"))
+    assert summarize(record).strategy == "ddp:codec=int4"
+    assert summarize(record.without(VM.id)).strategy == "auto"
 
 
 def test_running_job():
