@@ -3,7 +3,7 @@
 import errno
 import os
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -20,7 +20,7 @@ from geartrain.checkpoint import retry, script_runs
 from geartrain.checkpoint.finished_runs import remove_listed_runs
 from geartrain.common.errors import ConfigurationError, StrategyError, TaskError
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
-from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
+from tests.trainer.example_loops import INPUTS, TARGETS, Shrinking, TwoPhases, Unattached, flat_weights, make_model
 
 ROWS = 12
 STEPS = 9
@@ -103,6 +103,50 @@ def test_a_script_resumes_exactly_wherever_it_has_crashed(place, step, first_ste
     weights, steps = train(checkpoint_dir="saved", has_noise=True, resume=True)
     assert steps == list(range(first_step, STEPS + 1))
     torch.testing.assert_close(weights, train(is_plain=True, has_noise=True)[0], rtol=0, atol=0)
+
+
+class SlowWeights(Shrinking):
+    """Every fourth step, it goes back half the way, as Lookahead does. It keeps that in all the usual places."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self.count = 0
+        self.state = defaultdict(dict)
+        self.slow = [[each.detach().clone() for each in group["params"]] for group in self.param_groups]
+
+    def state_dict(self):
+        return {"fast_state": self.base.state_dict()}
+
+    def train_on(self, compute_loss):
+        super().train_on(compute_loss)
+        self.count += 1
+        if self.count % 4 == 0:
+            for parameter, slow in zip(self.param_groups[0]["params"], self.slow[0], strict=True):
+                move = 0.5 * (parameter.data - slow) + 0.5 * self.state[parameter].get("move", 0)
+                self.state[parameter]["move"] = move
+                parameter.data.copy_(slow.add_(move))
+
+
+@pytest.mark.parametrize("wrapper", [TwoPhases, Shrinking, SlowWeights])
+def test_a_script_with_an_optimizer_wrapper_resumes_exactly(wrapper):
+    def train_wrapped(attach, crash_epoch=None, **options):
+        model = make_model()
+        optimizer = wrapper(model.parameters())
+        job = attach(model, optimizer, **options)
+        loader = job.shard(DataLoader(range(ROWS), 4))
+        with job if options else nullcontext():
+            for epoch in job.epochs(4):
+                for rows in loader:
+                    if epoch == crash_epoch:
+                        raise Crash
+                    optimizer.param_groups[0]["lr"] *= 0.9
+                    optimizer.train_on(lambda rows=rows: mse_loss(model(INPUTS[rows]), TARGETS[rows]))
+        return flat_weights(model)
+
+    with pytest.raises(Crash):
+        train_wrapped(gt.attach, 2, strategy="ddp", checkpoint_dir="saved")
+    resumed = train_wrapped(gt.attach, 0, strategy="ddp", checkpoint_dir="saved", resume=True)
+    torch.testing.assert_close(resumed, train_wrapped(Unattached), rtol=0, atol=0)
 
 
 def test_a_repeated_step_draws_the_same_noise():

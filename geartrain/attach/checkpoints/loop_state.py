@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
-from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.attach.checkpoints.changed_schedules import apply_changes
+from geartrain.attach.checkpoints.optimizer_state import load_optimizer_state, optimizer_state, placed_like
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.attach.steps import StepDriver
 from geartrain.attach.trained_parameters import TrainedParameters
@@ -22,7 +22,7 @@ from geartrain.checkpoint.health import HealthCheck
 from geartrain.checkpoint.serialization import RebuiltTensor
 from geartrain.common.errors import RunError
 from geartrain.core.model.checksum import tensor_checksum
-from geartrain.core.model.local_shards import as_dtensor_like, is_dtensor, local_tensor
+from geartrain.core.model.local_shards import is_dtensor, local_tensor
 from geartrain.core.task.rng import get_global_rng_state, set_global_rng_state
 
 logger = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ class LoopState:
             self._schedules.load(current)
         if driver.ctx.rank == 0 or self.is_sharded or not driver.dispatcher.step_hooks.has_one_model:
             state["model"] = self._model_state()
-            state["optimizers"] = [_optimizer_state(optimizer) for optimizer in self._optimizers]
+            state["optimizers"] = [optimizer_state(optimizer) for optimizer in self._optimizers]
             self._trained.accept()
             with suppress(RunError):  # only the script can create a parameter that it has added
                 if (trained := self._trained.state_dict()) != self._first_trained:
@@ -158,12 +158,12 @@ class LoopState:
         check_same_base({name: local_tensor(current[name]) for name in omitted}, omitted, checkpoint)
         weights = {}
         for name, value in state["model"].items():
-            weights[name] = current[name] if name in omitted else _placed_like(value, current.get(name))
+            weights[name] = current[name] if name in omitted else placed_like(value, current.get(name))
         self._model.load_state_dict(weights)
         if "parameters" in state:  # the script will skip the code that has unfrozen them
             self._trained.load_state_dict(state["parameters"])
         for optimizer, saved in zip(self._optimizers, state["optimizers"], strict=True):
-            _load_optimizer_state(optimizer, saved)
+            load_optimizer_state(optimizer, saved)
 
         driver = self._driver
         # A main node that was left alone has saved none. One that trains other parameters attaches it again.
@@ -183,26 +183,3 @@ class LoopState:
                 logger.warning("The script has changed since the checkpoint, and these apply: %s", "; ".join(changes))
         self._schedules.load(schedules)
         self._remember_start()
-
-
-def _placed_like(saved: Any, like: Any) -> Any:
-    """Return a saved shard as a DTensor, if it belongs to one."""
-    if is_dtensor(like) and isinstance(saved, Tensor) and saved.shape == local_tensor(like).shape:
-        return as_dtensor_like(saved.to(like.device), like)
-    return saved
-
-
-def _optimizer_state(optimizer: Optimizer) -> dict[str, Any]:
-    saved = optimizer.state_dict()
-    state = {}
-    for index, values in saved["state"].items():
-        state[index] = {key: local_tensor(value) if is_dtensor(value) else value for key, value in values.items()}
-    return {**saved, "state": state}
-
-
-def _load_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> None:
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    state = {}
-    for index, values in saved["state"].items():
-        state[index] = {key: _placed_like(value, parameters[index]) for key, value in values.items()}
-    optimizer.load_state_dict({**saved, "state": state})
