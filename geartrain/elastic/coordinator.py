@@ -45,6 +45,7 @@ from geartrain.elastic.record_shares import after_removal, assign_shares, balanc
 from geartrain.network.transport import JobTransport
 
 _MAX_START_SECONDS = 10.0  # for a server that accepts the connection, and then does not answer
+_SILENCE_AFTER_FAILURE_SECONDS = 1.0  # another process with the same name would be heard in this time
 _START_TOGETHER_SECONDS = 2.0  # a node that is ready before the first step has little or nothing to download
 _MAX_FAILED_ROUNDS = 8  # in a row. A node leaves by itself after fewer failures of its own.
 _RECENT_ROUNDS = 32
@@ -539,7 +540,7 @@ class Coordinator(RoundProtocol):
                 self._mention_other_version(address, heartbeat.header.node, heartbeat.header.version)
                 continue
             node_id = presence.node.id
-            is_silent = min(heartbeat.age, self._stopwatch.unbroken_seconds) >= SILENCE_SECONDS
+            is_silent = self._is_gone(presence.node, heartbeat.age)
             if presence.state is NodeState.LEFT and address.partition("-")[0] == node_id:  # any worker may say that
                 self._presences[node_id] = presence
             elif address == node_id and not is_silent:
@@ -551,6 +552,17 @@ class Coordinator(RoundProtocol):
                 self._rival = f"{other.header.node}, with {other.header.version}"
             elif other.message is not None and precedence(other.message) < precedence(self.latest):
                 self._rival = other.header.node
+
+    def _is_gone(self, node: Member, silent_seconds: float) -> bool:
+        """A killed process cannot say goodbye, but `geartrain join` reports that, and so spares the job a wait."""
+        if min(silent_seconds, self._stopwatch.unbroken_seconds) >= SILENCE_SECONDS:
+            return True
+        if silent_seconds < _SILENCE_AFTER_FAILURE_SECONDS:
+            return False
+        machine = read_heartbeats(self._transport, "machine", MachineReport).get(node.name)
+        if machine is None or machine.message is None or machine.message.state != "failed":
+            return False
+        return silent_seconds - machine.age >= _SILENCE_AFTER_FAILURE_SECONDS
 
     def _is_alive(self, node_id: str) -> bool:
         return node_id in self._presences and self._presences[node_id].state is not NodeState.LEFT

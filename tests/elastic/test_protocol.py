@@ -265,6 +265,22 @@ def test_a_failure_has_the_cause_that_its_machine_reports():
     assert job.record.events[-1].detail == "its process was killed; add memory"
 
 
+@pytest.mark.parametrize(
+    ("state", "is_killed", "seconds"), [("failed", True, 1), ("starting", True, 5), ("failed", False, None)]
+)
+def test_the_job_does_not_wait_for_a_silent_node_whose_machine_reports_a_failure(state, is_killed, seconds):
+    job = SimulatedJob()
+    main, other = start_together(job)
+    name = job.record.members[1].name
+    if is_killed:
+        other.kill()
+    begin = job.now
+    while len(job.record.members) == 2 and job.now < begin + 8:
+        main.heard["machine"][name] = (encode_heartbeat(name, MachineReport(state=state)), job.now)
+        job.run(0.2)
+    assert (job.now - begin if len(job.record.members) == 1 else None) == pytest.approx(seconds, abs=0.6)
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_the_others_go_back_with_a_restarted_main_node(is_killed):
     job = SimulatedJob()
