@@ -29,7 +29,8 @@ def main(names):
     for name in names:
         try:
             options = {"batch": 24, "steps": 6, "checkpoint_every": 3, "timeout": "40s", "progress": False}
-            gt.train(task_for(name), strategy=name, out=name, **options)
+            # With seed 0, two inputs of a max-pool tie in the last step of `adascale`, and rounding picks one.
+            gt.train(task_for(name), strategy=name, out=name, seed=1, **options)
         except GeartrainError as error:
             errors[name] = str(error)
         print(name, errors.get(name, "trained"), flush=True)
