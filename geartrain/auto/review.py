@@ -33,6 +33,7 @@ _SMALL_GRADIENT_BYTES = 2**20
 _MAX_FIRST_TRANSFER_SECONDS = 1.0  # for exact gradients, while nobody knows how long a step takes
 _STEPS_FOR_SPEEDS = 3
 _STEPS_ALONE = 5
+_STEPS_TO_STAY = 2 * WARM_STEPS
 _STEPS_TO_LEAVE = 2
 _MIN_ASSUMED_STEPS = 100
 _CLEAR_GAIN = 1.05
@@ -80,6 +81,7 @@ class JobReview:
     def __init__(self) -> None:
         self._times = RoundTimes()
         self._members = frozenset[str]()
+        self._first_step = 0  # of those members
         self._exchange: Strategy | None = None  # of the latest step
         self._is_guess = False  # whether it was chosen without the nodes' speeds
         self._slowdown = 1.0
@@ -105,7 +107,7 @@ class JobReview:
             return Decision()
         has_other_members = members != self._members
         if has_other_members:
-            self._begin_with(members)
+            self._begin_with(members, record.step)
         if len(members) == 1:
             return self._review_alone(record, limits)
 
@@ -126,8 +128,9 @@ class JobReview:
             return _decide(row, model)
         return self._choose_members(record, model, current, _rows(record, limits, looks_ahead=_ends_late(record)))
 
-    def _begin_with(self, members: frozenset[str]) -> None:
+    def _begin_with(self, members: frozenset[str], step: int) -> None:
         self._members = members
+        self._first_step = step
         self._times.restart()
         self._slowdown = 1.0
         self._extra_latency = 0.0
@@ -209,24 +212,29 @@ class JobReview:
         download = _GRADIENTS_PER_DOWNLOAD * model.transfer(TableRow.EXACT)
         # A few slow steps do not outweigh the gain of those before them.
         if seconds * min(1.0, fmean(steps) / step) > seconds_without:
-            reason = (
-                f"against about {format_time(seconds_without)} without. "
-                "Such machines stand by, and are tried again without a message"
-            )
+            reason = f"against about {format_time(seconds_without)} without. Such machines stand by until they help"
             is_news = not self._reported_unhelpful.issuperset(member.name for member in others)
             self._reported_unhelpful.update(member.name for member in others)
         elif len(best) == 1 and self._should_time_alone(record, model, seconds, download):
             reason = "of which much is waiting, so the job times a few steps without"
             is_news = False
         else:
+            self._announce_returns(record, step)
             return Decision(recalled=recalled)
         names = ", ".join(member.name for member in others)
         level = logging.WARNING if is_news else logging.INFO
-        logger.log(level, "A step takes %s with %s, %s", format_time(step), names, reason)
+        logger.log(level, "A step takes %s with %s, %s", format_time(max(step, seconds)), names, reason)
         standby = tuple(member.id for member in others)
         self._member_times.try_without(standby, seconds)
         lost = sum(max(0.0, each - seconds_without) for each in [*steps, *[step] * _STEPS_TO_LEAVE])
         return Decision(standby=standby, trial_seconds=lost + download)
+
+    def _announce_returns(self, record: JobRecord, step: float) -> None:
+        """A trial is no news, but a node that stays is."""
+        names = [member.name for member in record.members if member.name in self._reported_unhelpful]
+        if names and record.step >= self._first_step + _STEPS_TO_STAY:
+            self._reported_unhelpful.difference_update(names)
+            logger.warning("Back from standby: %s. A step takes %s", ", ".join(names), format_time(step))
 
     def _is_stalling(self, model: StepModel, row: TableRow) -> bool:
         """A wait that `model` does not explain either passes, or lasts and then leads to fewer bits first."""

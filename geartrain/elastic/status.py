@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from rich.table import Table
 
-from geartrain.common.job_record import Event, JobPhase, JobRecord, Member
+from geartrain.common.job_record import Event, JobPhase, JobRecord, Member, StandbyReason
 from geartrain.common.number_format import format_metric, format_throughput
 from geartrain.common.result import DisplayItem, Paragraph, as_text
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters
@@ -37,6 +37,12 @@ NodePhase = Literal[
 ]
 
 _DEPARTURES: dict[str, NodePhase] = {"failed": "disconnected", "late": "late", "left": "left", "evicted": "evicted"}
+_STANDBY_REASONS: dict[StandbyReason, str] = {
+    "slow": "too slow for a share",
+    "unhelpful": "slows the job down",
+    "costly": "joining would not pay",
+    "unshareable": "nothing can be shared",
+}
 _GAP = "   "
 _SHOWN_EVENTS = 3
 _OVERDUE_SECONDS = 60
@@ -51,6 +57,7 @@ class NodeStatus:
         waiting: The fraction of a step in which it does not compute, if that is known.
         speed: Samples per second while it computes, if that is known.
         absent_seconds: The time since it left or was removed from the job.
+        reason: Why it is on standby, if that is known.
     """
 
     name: str
@@ -60,6 +67,7 @@ class NodeStatus:
     waiting: float | None = None
     speed: float | None = None
     absent_seconds: float | None = None
+    reason: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -279,7 +287,10 @@ def _newcomer_status(presence: Presence, record: JobRecord | None) -> NodeStatus
         state = "late"
     events = () if record is None else record.events
     names = [event.name for event in events if event.node_id == presence.node.id]  # it may have had a number
-    return NodeStatus(name=names[-1] if names else presence.node.name, device=presence.node.device, state=state)
+    name = names[-1] if names else presence.node.name
+    return NodeStatus(
+        name=name, device=presence.node.device, state=state, reason=reason and _STANDBY_REASONS.get(reason)
+    )
 
 
 def _departed_nodes(
@@ -305,7 +316,7 @@ def _node_table(nodes: tuple[NodeStatus, ...]) -> Table:
     table.add_column("state")
     for node in nodes:
         waiting = "-" if node.waiting is None else f"{node.waiting:.0%}"
-        state: str = node.state
+        state: str = node.state if node.reason is None else f"{node.state}: {node.reason}"
         if node.absent_seconds is not None:
             state += f" {format_rough_time(node.absent_seconds)} ago"
         table.add_row(node.name, node.device, f"{node.share:.0%}", waiting, state)

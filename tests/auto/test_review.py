@@ -258,6 +258,14 @@ def test_a_node_that_did_not_help_is_tried_again():
     assert Job([Node(link=8)]).run(5_000).sizes[100:].count(2) > 0
 
 
+@pytest.mark.parametrize(("slow_steps", "returns"), [(range(100, 200), 1), (range(100, 9000), 0)])
+def test_a_return_from_standby_gets_a_line_only_if_the_node_stays(slow_steps, returns, caplog):
+    job = Job([Node(link=0.3)], slow_steps=slow_steps, slow_factor=50).run(5000)
+    assert 2 in job.sizes[200:]
+    assert caplog.text.count("stand by until they help") == 1
+    assert caplog.text.count("Back from standby: node0") == returns
+
+
 def test_a_node_returns_at_once_if_the_main_node_is_slower_alone_than_its_speed_suggested():
     job = Job([Node(link=0.01)], update=1.0).run(100)
     assert job.sizes[-70:] == [2] * 70

@@ -104,6 +104,12 @@ def test_node_without_a_share_stands_by():
     assert [node.state for node in status.nodes] == ["training", "training", "standby"]
 
 
+def test_status_says_why_a_node_stands_by_outside_the_job():
+    status = summarize(RECORD.replace(standby={LAPTOP.id: "unhelpful"}), alive=(VM, LAPTOP))
+    assert [node.reason for node in status.nodes] == [None, None, "slows the job down"]
+    assert "standby: slows the job down" in str(status)
+
+
 def test_node_that_holds_up_the_job_or_was_left_out_is_late():
     awaited = RECORD.replace(waiting_for="vm")
     left_out = RECORD.without(VM.id).with_event("late", VM, NOW).replace(standby={VM.id: "late"})
