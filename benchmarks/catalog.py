@@ -177,8 +177,8 @@ BENCHMARKS = (
     Benchmark(
         "headline",
         "speed.headline.benchmark:time_and_loss",
-        120,
-        "the README's fine-tune on two nodes at 20 Mbit/s",
+        55,
+        "a fine-tune on two nodes from 20 Mbit/s to 1 Gbit/s, and the README's chart",
         timed=True,
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
     ),

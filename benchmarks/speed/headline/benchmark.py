@@ -1,4 +1,4 @@
-"""Times the same job under each method, from its command to its exit, and then evaluates its model.
+"""Times the same fine-tune under each method and on several links, and draws the README's chart.
 
 Finished runs are kept in build/headline, so an interrupted benchmark continues. Delete that folder to measure again.
 """
@@ -7,49 +7,44 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
 from pathlib import Path
-from statistics import fmean
 
 from pydantic import TypeAdapter
 
 from benchmarks.common.processes import require_idle_machine
 from benchmarks.common.results import ROOT, File, Header, Outputs
-from benchmarks.speed.headline.figure import Bar, plot_times
+from benchmarks.speed.headline.figure import plot_speedups
 from benchmarks.speed.headline.finetune import STEPS
 from benchmarks.speed.headline.job import held_out_loss, write_project
-from benchmarks.speed.headline.runs import Method, Outage, Setting, Timing, run
+from benchmarks.speed.headline.runs import Link, Method, SecondNode, Setting, Timing, run
 
 FOLDER = ROOT / "build/headline"
-SEEDS = (0, 1, 2)
 _RUN_FILE = "run.json"
 
 ONE_NODE = Method(key="one", title="one node", script_method="pytorch", num_nodes=1)
-IDEAL = Method(key="ideal", title="ideal (DDP, fast link)", script_method="pytorch", has_slow_link=False)
-GEARTRAIN = Method(key="geartrain", title="geartrain", script_method="geartrain")
+# `auto` never looks ahead in the first 60 steps.
+GEARTRAIN = Method(key="geartrain", title="geartrain", script_method="geartrain", untimed_steps=64)
 HIVEMIND = Method(key="hivemind", title="hivemind", script_method="hivemind")
-POWERSGD = Method(key="powersgd", title="DDP with PowerSGD", script_method="powersgd", restarts_all=True)
-DDP = Method(key="ddp", title="PyTorch DDP", script_method="pytorch", restarts_all=True)
-PEERS = (HIVEMIND, POWERSGD, DDP)
+DDP_HOOKS = (
+    Method(key="ddp", title="exact DDP", script_method="pytorch"),
+    Method(key="float16", title="float16", script_method="float16"),
+    Method(key="powersgd", title="PowerSGD", script_method="powersgd"),
+)
+METHODS = (GEARTRAIN, HIVEMIND, *DDP_HOOKS)
 
-# As fractions of one node's time. The outage lasts a quarter of a run with a speedup of 1.35.
-_OUTAGE_START = 1 / 10
-_OUTAGE_LENGTH = 1 / 1.35 / 4
+_SLOW_LINK = Link(mbit=20, round_trip=0.08)
+EQUAL = SecondNode(link=_SLOW_LINK)
+SLOW = SecondNode(link=_SLOW_LINK, is_slow=True)
+SECOND_NODES = (EQUAL, SLOW, SecondNode(link=Link(mbit=100)), SecondNode(link=Link(mbit=1000)))
 
-
-class Scenario(Enum):
-    """What the second node is like."""
-
-    EQUAL = "An equal node"
-    SLOW = "A node of half the speed"
-    KILLED = "A node that is down for a quarter of the run"
+WHOLE_RUNS = ((EQUAL, ONE_NODE), (EQUAL, GEARTRAIN), (EQUAL, HIVEMIND), (SLOW, GEARTRAIN))
+"""These train to the end, and have a final loss. The others are extrapolated."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """A finished run. `loss` is its final held-out loss, or None if it was stopped and extrapolated."""
+    """A finished run. `loss` is its final held-out loss, or None if it was stopped."""
 
     timing: Timing
     loss: float | None
@@ -57,33 +52,6 @@ class Run:
     @property
     def seconds(self) -> float:
         return self.timing.total_seconds(STEPS)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Row:
-    """The runs of a method, and those of one node with the same seeds."""
-
-    runs: Sequence[Run]
-    alone: Sequence[Run]
-
-    @property
-    def seconds(self) -> float:
-        return fmean(each.seconds for each in self.runs)
-
-    @property
-    def step_seconds(self) -> float:
-        return fmean(each.timing.step_seconds for each in self.runs)
-
-    @property
-    def speedup(self) -> float:
-        return fmean(each.seconds for each in self.alone) / self.seconds
-
-    @property
-    def excess_loss(self) -> float | None:
-        """The mean fraction by which the final loss exceeds one node's, or None if it was not measured."""
-        if any(each.loss is None for each in self.runs):
-            return None
-        return fmean(each.loss / alone.loss - 1 for each, alone in zip(self.runs, self.alone, strict=True))
 
 
 def measure(setting: Setting, folder: Path) -> Run:
@@ -99,88 +67,53 @@ def measure(setting: Setting, folder: Path) -> Run:
     return TypeAdapter(Run).validate_json(path.read_bytes())
 
 
-def measure_scenario(scenario: Scenario, method: Method, seed: int) -> Run:
-    outage = None
-    if scenario is Scenario.KILLED:
-        alone = measure_scenario(Scenario.EQUAL, ONE_NODE, seed).seconds
-        outage = Outage(start=_OUTAGE_START * alone, end=(_OUTAGE_START + _OUTAGE_LENGTH) * alone)
-    setting = Setting(
-        method=method,
-        seed=seed,
-        steps=STEPS,
-        is_slow=scenario is Scenario.SLOW,
-        outage=outage,
-        is_extrapolated=_is_extrapolated(scenario, method),
-    )
-    folder = FOLDER / f"{scenario.name.lower()}-{method.key}-{seed}"
+def measure_when_idle(node: SecondNode, method: Method) -> Run:
+    if method is ONE_NODE:  # it is timed again for each link, because the machine's speed drifts
+        node = SecondNode(link=node.link)
+    folder = FOLDER / f"{node.link.mbit}-mbit-{'slow' if node.is_slow else 'equal'}-{method.key}"
     if not (folder / _RUN_FILE).exists():
         require_idle_machine()
+    setting = Setting(method=method, second=node, steps=STEPS, is_extrapolated=(node, method) not in WHOLE_RUNS)
     return measure(setting, folder)
-
-
-def _is_extrapolated(scenario: Scenario, method: Method) -> bool:
-    """DDP's steps all take equally long, and its loss does not depend on the speed of a node."""
-    if method is POWERSGD:
-        return scenario is not Scenario.EQUAL
-    return method in (IDEAL, DDP)
-
-
-def _methods(scenario: Scenario, seed: int) -> Sequence[Method]:
-    if seed == SEEDS[0]:
-        return (IDEAL, GEARTRAIN, *PEERS) if scenario is Scenario.EQUAL else (GEARTRAIN, *PEERS)
-    if scenario is Scenario.EQUAL:
-        return (IDEAL, GEARTRAIN, HIVEMIND)  # the other peers are slower than one node, with any seed
-    return ()
 
 
 def time_and_loss(quick: bool) -> Outputs:
     if quick:
         yield from _check_that_all_run()
         return
-    alone = []
-    runs: dict[Scenario, dict[Method, list[Run]]] = {scenario: {} for scenario in Scenario}
-    for seed in SEEDS:  # the methods take turns, because the machine's speed drifts
-        alone.append(measure_scenario(Scenario.EQUAL, ONE_NODE, seed))
-        for scenario in Scenario:
-            for method in _methods(scenario, seed):
-                runs[scenario].setdefault(method, []).append(measure_scenario(scenario, method, seed))
-    runs[Scenario.EQUAL][ONE_NODE] = alone
-    tables = {}
-    for scenario, by_method in runs.items():
-        tables[scenario] = {method: Row(runs=each, alone=alone[: len(each)]) for method, each in by_method.items()}
-    yield from report(tables)
+    yield from _whole_runs()
+    yield from _speedups()
+
+
+def _whole_runs() -> Outputs:
+    yield Header("method", "second node", "whole command, s", "speedup", "final loss", "against one node")
+    alone = measure_when_idle(EQUAL, ONE_NODE)
+    for node, method in WHOLE_RUNS:
+        result = measure_when_idle(node, method)
+        times = (f"{result.seconds:.0f}", f"{alone.seconds / result.seconds:.2f}")
+        losses = (f"{result.loss:.4f}", f"{100 * (result.loss / alone.loss - 1):+.2f} %")
+        yield method.title, "-" if method is ONE_NODE else node.title, *times, *losses
+
+
+def _speedups() -> Outputs:
+    lines: dict[str, dict[int, float]] = {"geartrain": {}, "DDP with its best hook": {}, "hivemind (local steps)": {}}
+    yield Header("second node", "step alone, s", *(method.title for method in METHODS))
+    for node in SECOND_NODES:
+        alone = measure_when_idle(node, ONE_NODE)
+        runs = {method: measure_when_idle(node, method) for method in METHODS}
+        speedups = {method: alone.timing.step_seconds / each.timing.step_seconds for method, each in runs.items()}
+        cells = [f"{speedups[method]:.2f} ({alone.seconds / each.seconds:.2f})" for method, each in runs.items()]
+        yield node.title, f"{alone.timing.step_seconds:.2f}", *cells
+        if not node.is_slow:
+            points = (speedups[GEARTRAIN], max(speedups[hook] for hook in DDP_HOOKS), speedups[HIVEMIND])
+            for line, speedup in zip(lines.values(), points, strict=True):
+                line[node.link.mbit] = speedup
+    yield File("docs/images/headline.svg", plot_speedups(lines))
 
 
 def _check_that_all_run() -> Outputs:
     yield Header("method", "loss after three steps")
     with tempfile.TemporaryDirectory() as folder:
-        for method in (GEARTRAIN, *PEERS):
-            result = measure(Setting(method=method, seed=0, steps=3), Path(folder) / method.key)
+        for method in METHODS:
+            result = measure(Setting(method=method, second=EQUAL, steps=3), Path(folder) / method.key)
             yield method.title, f"{result.loss:.3f}"
-
-
-def report(tables: Mapping[Scenario, Mapping[Method, Row]]) -> Outputs:
-    """Yield a table for each scenario, and the README's figure."""
-    for scenario, rows in tables.items():
-        yield Header(scenario.value, "whole command, s", "speedup", "step, s", "final loss", "against one node")
-        for method, row in sorted(rows.items(), key=lambda item: -item[1].speedup):
-            seconds = ", ".join(f"{each.seconds:.0f}" for each in row.runs)
-            cells = (f"{row.speedup:.2f}", f"{row.step_seconds:.3f}")
-            if row.excess_loss is None:
-                yield method.title, f"{seconds} (extrapolated)", *cells, "-", "-"
-            else:
-                losses = ", ".join(f"{each.loss:.4f}" for each in row.runs)
-                yield method.title, seconds, *cells, losses, _format_excess(row.excess_loss)
-
-    bars = []
-    for method, row in tables[Scenario.EQUAL].items():
-        if method is ONE_NODE:
-            bars.append(Bar(label="one machine", seconds=row.seconds, note=""))
-        elif method is not IDEAL:
-            note = "extrapolated" if row.excess_loss is None else f"loss {_format_excess(row.excess_loss)}"
-            bars.append(Bar(label=method.title, seconds=row.seconds, note=note, is_ours=method is GEARTRAIN))
-    yield File("docs/images/headline.svg", plot_times(bars))
-
-
-def _format_excess(fraction: float) -> str:
-    return f"{100 * fraction:+.2f} %"

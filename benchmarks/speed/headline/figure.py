@@ -1,56 +1,46 @@
-"""The README's bar chart of the time that each method takes."""
+"""The README's chart of what a second machine gains on each link."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 
 import altair as alt
 
-from benchmarks.speed.headline.finetune import STEPS
-from benchmarks.speed.headline.runs import MBIT, ROUND_TRIP_SECONDS
 from geartrain.reports.charts import COLORS, PALETTE
 from geartrain.reports.rendering import render_svg
 
-_FONT_SIZE = 14
-_GRAY = "#b4bcc6"
+_FONT_SIZE = 15
 
 
-@dataclass(frozen=True, kw_only=True)
-class Bar:
-    """One method. `note` follows its time."""
-
-    label: str
-    seconds: float
-    note: str
-    is_ours: bool = False
-
-
-def plot_times(bars: Sequence[Bar]) -> str:
-    """Return an SVG image, with the shortest bar first."""
-    rows = []
-    for bar in sorted(bars, key=lambda bar: bar.seconds):
-        text = f"{bar.seconds:,.0f} s"
-        if bar.note:
-            text += f", {bar.note}"
-        color = PALETTE[2] if bar.is_ours else _GRAY
-        rows.append({"label": bar.label, "seconds": bar.seconds, "text": text, "color": color})
-    base = alt.Chart({"values": rows}).encode(
-        alt.Y("label:N", sort=None, title=None, axis=alt.Axis(ticks=False, domain=False, labelPadding=8)),
-        alt.X("seconds:Q", axis=None, scale=alt.Scale(nice=False)),
-    )
-    marks = base.mark_bar(size=34).encode(alt.Color("color:N", scale=None))
-    texts = base.mark_text(align="left", dx=6, fontSize=_FONT_SIZE, color=COLORS["text"]).encode(alt.Text("text:N"))
-    subtitle = [
-        f"Measured from command to exit: distilgpt2 with LoRA, {STEPS} steps,",
-        f"one CPU core per machine, {MBIT} Mbit/s, {1000 * ROUND_TRIP_SECONDS:.0f} ms round trips",
+def plot_speedups(speedups: Mapping[str, Mapping[int, float]]) -> str:
+    """Return an SVG image, given each method's speedup by the link's Mbit/s. The first method stands out."""
+    rows = [
+        {"method": method, "mbit": mbit, "speedup": speedup}
+        for method, by_link in speedups.items()
+        for mbit, speedup in by_link.items()
     ]
-    title = alt.Title("The same fine-tune on two machines", subtitle=subtitle)
-    # The README shows it beside the recording of the demo, so it has the same shape.
-    chart = alt.layer(marks, texts).properties(title=title, width=240, height=alt.Step(54))
-    padding = {"left": 24, "top": 14, "bottom": 14, "right": 34}  # a browser's font may be wider than the renderer's
+    methods = list(speedups)
+    links = sorted(speedups[methods[0]])
+    link_axis = alt.Axis(values=links, format=",d", grid=False, labelFlush=False)
+    lines = (
+        alt.Chart({"values": rows})
+        .mark_line(point={"size": 70})
+        .encode(
+            alt.X("mbit:Q", title="link, Mbit/s", scale=alt.Scale(type="log", padding=16), axis=link_axis),
+            alt.Y("speedup:Q", title="times as fast as one machine", scale=alt.Scale(domain=[0, 2])).axis(tickCount=4),
+            alt.Color("method:N", title=None, scale=alt.Scale(domain=methods, range=list(PALETTE[: len(methods)]))),
+            strokeWidth=alt.when(method=methods[0]).then(alt.value(4)).otherwise(alt.value(2)),
+        )
+    )
+    no_gain = alt.Chart({"values": [{"speedup": 1}]}).mark_rule(strokeDash=[4, 4], color=COLORS["muted"])
+    title = alt.Title(
+        "What a second machine gains", subtitle="Measured steps of a LoRA fine-tune, on one CPU core each"
+    )
+    chart = alt.layer(no_gain.encode(alt.Y("speedup:Q")), lines).properties(title=title, width=420, height=220)
+    padding = {"left": 14, "top": 14, "bottom": 14, "right": 34}  # a browser's font may be wider than the renderer's
     chart = chart.configure(background="white", padding=padding).configure_view(stroke=None)
-    chart = chart.configure_axis(labelFontSize=_FONT_SIZE)
+    chart = chart.configure_axis(labelFontSize=_FONT_SIZE, titleFontSize=_FONT_SIZE, titleFontWeight="normal")
+    chart = chart.configure_legend(labelFontSize=_FONT_SIZE, labelLimit=0, rowPadding=8)
     chart = chart.configure_title(
         anchor="start", fontSize=19, offset=12, subtitleFontSize=_FONT_SIZE - 1, subtitleColor=COLORS["muted"]
     )

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -38,22 +39,13 @@ HIVEMIND_MATCHMAKING_SECONDS = 3.0
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The command line. geartrain needs only the first three.
-
-    Attributes:
-        launch: How often the benchmark has restarted nodes in this run.
-        address: The node's IP address.
-        checkpoint: Whether PyTorch saves after each step, because a node will be killed.
-    """
+    """The command line. geartrain needs only the first two. `address` is the node's IP address."""
 
     method: str
-    seed: int
     steps: int
     rank: int
     nodes: int
-    launch: int
     address: str
-    checkpoint: bool
 
 
 def build_model() -> nn.Module:
@@ -99,7 +91,7 @@ def record_step(step: int) -> None:
 
 
 def save_atomically(value: object, name: str) -> None:
-    """A node may be killed at any time."""
+    """The other node may read the file as soon as it exists."""
     torch.save(value, f"{name}.partial")
     os.rename(f"{name}.partial", name)
 
@@ -126,7 +118,7 @@ def train_with_geartrain(model: nn.Module, batches: Tensor, options: Options) ->
 
 def wrap_in_ddp(model: nn.Module, options: Options) -> nn.Module:
     os.environ["GLOO_SOCKET_IFNAME"] = "wan"
-    store = Path(f"store-{options.launch}").resolve()
+    store = Path("store").resolve()
     dist.init_process_group("gloo", init_method=store.as_uri(), rank=options.rank, world_size=options.nodes)
     # Small buckets overlap the all-reduce with the backward pass. PowerSGD has several all-reduces per bucket.
     bucket_megabytes = 25 if options.method == "powersgd" else 1
@@ -135,30 +127,23 @@ def wrap_in_ddp(model: nn.Module, options: Options) -> nn.Module:
     if options.method == "powersgd":
         state = PowerSGDState(None, matrix_approximation_rank=POWERSGD_RANK, start_powerSGD_iter=2)
         wrapped.register_comm_hook(state, powerSGD_hook)
+    elif options.method == "float16":
+        wrapped.register_comm_hook(None, fp16_compress_hook)
     return wrapped
 
 
 def train_with_pytorch(model: nn.Module, batches: Tensor, options: Options) -> None:
-    """Run a plain loop, with DDP if there are two nodes. It resumes from the run's checkpoint, if any."""
+    """Run a plain loop, with DDP if there are two nodes."""
     optimizer = build_optimizer(model)
-    completed = 0
-    if Path("checkpoint.pt").exists():
-        checkpoint = torch.load("checkpoint.pt")
-        model.load_state_dict(checkpoint["adapters"], strict=False)
-        optimizer.load_state_dict(checkpoint["optimizer"])
-        completed = checkpoint["step"]
     wrapped = model
     if options.nodes > 1:
         wrapped = wrap_in_ddp(model, options)
-    for step in range(completed, options.steps):
+    for step in range(options.steps):
         set_learning_rate(optimizer, step, options.steps)
         backward(wrapped, batches[step].chunk(options.nodes)[options.rank])
         optimizer.step()
         if options.rank == 0:
             record_step(step + 1)
-        if options.rank == 0 and options.checkpoint:
-            checkpoint = {"step": step + 1, "adapters": adapters(model), "optimizer": optimizer.state_dict()}
-            save_atomically(checkpoint, "checkpoint.pt")
     if options.rank == 0:
         save_atomically(adapters(model), "adapters.pt")
     if options.nodes > 1:
@@ -199,8 +184,6 @@ def train_with_hivemind(model: nn.Module, batches: Tensor, options: Options) -> 
         state_averaging_compression=hivemind.compression.Float16Compression(),
         verbose=True,
     )
-    if options.launch > 0:
-        optimizer.load_state_from_peers()
     # Each node takes the next part of a batch, so together they train on the same sequences as one node.
     while True:
         step, part = divmod(take_number(), options.nodes)
@@ -219,6 +202,7 @@ def train_with_hivemind(model: nn.Module, batches: Tensor, options: Options) -> 
 
 METHODS = {
     "pytorch": train_with_pytorch,
+    "float16": train_with_pytorch,
     "powersgd": train_with_pytorch,
     "hivemind": train_with_hivemind,
     "geartrain": train_with_geartrain,
@@ -228,22 +212,19 @@ METHODS = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("method", choices=METHODS)
-    parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--rank", type=int, default=0)
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--launch", type=int, default=0)
     parser.add_argument("--address", default="")
-    parser.add_argument("--checkpoint", action="store_true")
     options = Options(**vars(parser.parse_args()))
 
-    # With the same seed, all methods have the same first adapters and the same batches. Only their dropout differs.
-    torch.manual_seed(options.seed)
+    # All methods have the same first adapters and the same batches. Only their dropout differs.
+    torch.manual_seed(0)
     model = build_model()
     sequences = read_sequences(Path("train.txt"))
     order = torch.randperm(len(sequences))[: options.steps * BATCH]
     batches = sequences[order].view(options.steps, BATCH, SEQ_LEN)
-    torch.manual_seed(1000 * options.seed + options.rank)
+    torch.manual_seed(options.rank)
     METHODS[options.method](model, batches, options)
 
 

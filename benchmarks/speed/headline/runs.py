@@ -1,4 +1,4 @@
-"""Runs one method in one scenario, on nodes that each have a network namespace and one core."""
+"""Runs one method on one link, on nodes that each have a network namespace and one core."""
 
 from __future__ import annotations
 
@@ -14,10 +14,7 @@ from pathlib import Path
 from benchmarks.common.processes import MALLOC_ENV, kill_tree, pinned_to
 from benchmarks.common.wan import Wan
 
-MBIT = 20
-ROUND_TRIP_SECONDS = 0.08
-TIMED_SECONDS = 30
-"""How long a run that is extrapolated trains on both nodes, after their last start."""
+TIMED_SECONDS = 20
 
 _MAX_SECONDS = 3600
 _GEARTRAIN = [sys.executable, "-m", "geartrain"]
@@ -30,39 +27,45 @@ class Method:
     Attributes:
         key: The name of its folder.
         script_method: The first argument of `finetune.py`.
-        restarts_all: Whether all nodes restart when one fails or returns, as under torchrun.
+        untimed_steps: Those before it has its final pace. PowerSGD does not compress the first two.
     """
 
     key: str
     title: str
     script_method: str
     num_nodes: int = 2
-    has_slow_link: bool = True
-    restarts_all: bool = False
+    untimed_steps: int = 2
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outage:
-    """When the second node gets SIGKILL, and when it is started again, in seconds since the command."""
+class Link:
+    """Each node's connection. `round_trip` is in seconds between the two."""
 
-    start: float
-    end: float
+    mbit: int
+    round_trip: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecondNode:
+    """What the second node is like. A slow one shares its core with a busy process."""
+
+    link: Link
+    is_slow: bool = False
+
+    @property
+    def title(self) -> str:
+        delay = f", {1000 * self.link.round_trip:.0f} ms" if self.link.round_trip else ""
+        speed = ", half the speed" if self.is_slow else ""
+        return f"{self.link.mbit} Mbit/s{delay}{speed}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """One run.
-
-    Attributes:
-        is_slow: Whether the second node shares its core with a busy process.
-        is_extrapolated: Whether it is stopped after `TIMED_SECONDS`.
-    """
+    """One run. An extrapolated one is stopped `TIMED_SECONDS` after its method's untimed steps."""
 
     method: Method
-    seed: int
+    second: SecondNode
     steps: int
-    is_slow: bool = False
-    outage: Outage | None = None
     is_extrapolated: bool = False
 
 
@@ -71,17 +74,18 @@ class Timing:
     """The first node's times, in seconds since its command.
 
     Attributes:
-        step_ends: By the number of completed steps, since its last start.
+        step_ends: By the number of completed steps.
         exit: When the command ended, or None if it was stopped.
     """
 
     step_ends: dict[int, float]
+    untimed_steps: int
     exit: float | None
 
     @property
     def step_seconds(self) -> float:
-        """The mean time of the steps after the second. PowerSGD does not compress the first two."""
-        first = sorted(self.step_ends)[1]
+        """The mean time of the steps after the untimed ones."""
+        first = sorted(self.step_ends)[self.untimed_steps - 1]
         last = max(self.step_ends)
         return (self.step_ends[last] - self.step_ends[first]) / (last - first)
 
@@ -99,41 +103,35 @@ def run(setting: Setting, project: Path) -> Timing:
     Raises:
         RuntimeError: If a node fails.
     """
+    method = setting.method
+    link = setting.second.link
     with ExitStack() as stack:
         wan = stack.enter_context(Wan())
-        for rank in range(setting.method.num_nodes):
-            if setting.method.has_slow_link:
-                wan.add(f"node-{rank}", delay=ROUND_TRIP_SECONDS / 4, mbit=MBIT)
-            else:
-                wan.add(f"node-{rank}")
+        for rank in range(method.num_nodes):
+            wan.add(f"node-{rank}", delay=link.round_trip / 4, mbit=link.mbit)
         machines = _Machines(wan, project, stack)
-        if setting.is_slow:
+        if setting.second.is_slow:
             machines.start(1, ["sh", "-c", "while :; do :; done"])
-        launcher: _Pool | _Ranks
-        if setting.method.script_method == "geartrain":
-            launcher = _Pool(setting, machines)
-        else:
-            launcher = _Ranks(setting, machines)
 
-        begin = time.monotonic()
-        launcher.start()
-        if setting.outage is not None:
-            time.sleep(setting.outage.start)
-            launcher.kill_second()
-            time.sleep(setting.outage.end - setting.outage.start)
-            launcher.restart_second()
+        if method.script_method == "geartrain":
+            join = _add_second_machine(machines)
+            begin = time.monotonic()
+            processes = [machines.start(0, [*_GEARTRAIN, "run", *_script(setting)]), join]
+        else:
+            begin = time.monotonic()
+            processes = [_start_rank(setting, machines, rank) for rank in range(method.num_nodes)]
 
         exit_seconds = None
         if setting.is_extrapolated:
-            machines.wait_until(lambda: len(_read_steps(project)) >= 2, launcher.first)
+            machines.wait_until(lambda: len(_read_steps(project)) >= method.untimed_steps, processes[0])
             time.sleep(TIMED_SECONDS)
         else:
-            launcher.first.wait(_MAX_SECONDS)
+            processes[0].wait(_MAX_SECONDS)
             exit_seconds = time.monotonic() - begin
-        if launcher.first.poll() or launcher.second_has_failed():
+        if any(process.poll() for process in processes):
             raise RuntimeError(f"a node has failed; see the logs in {project.parent}")
     step_ends = {step: clock - begin for step, clock in _read_steps(project).items()}
-    return Timing(step_ends=step_ends, exit=exit_seconds)
+    return Timing(step_ends=step_ends, untimed_steps=method.untimed_steps, exit=exit_seconds)
 
 
 def _read_steps(project: Path) -> dict[int, float]:
@@ -145,7 +143,7 @@ def _read_steps(project: Path) -> dict[int, float]:
 
 
 def _script(setting: Setting) -> list[str]:
-    return ["finetune.py", setting.method.script_method, f"--seed={setting.seed}", f"--steps={setting.steps}"]
+    return ["finetune.py", setting.method.script_method, f"--steps={setting.steps}"]
 
 
 class _Machines:
@@ -190,76 +188,19 @@ class _Machines:
             time.sleep(0.2)
 
 
-class _Ranks:
-    """Starts the script on both nodes at once. PyTorch gets a perfect launcher, which notices each change at once."""
-
-    first: subprocess.Popen
-
-    def __init__(self, setting: Setting, machines: _Machines) -> None:
-        self._setting = setting
-        self._machines = machines
-        self._launch = 0
-        self._second: subprocess.Popen | None = None
-
-    def start(self) -> None:
-        num_nodes = self._setting.method.num_nodes
-        self.first = self._start_rank(0, num_nodes)
-        if num_nodes > 1:
-            self._second = self._start_rank(1, num_nodes)
-
-    def kill_second(self) -> None:
-        kill_tree(self._second)
-        self._launch += 1
-        if self._setting.method.restarts_all:
-            self._restart_first(num_nodes=1)
-
-    def restart_second(self) -> None:
-        self._launch += 1
-        if self._setting.method.restarts_all:
-            self._restart_first(num_nodes=2)
-        self._second = self._start_rank(1, 2)
-
-    def second_has_failed(self) -> bool:
-        return self._second is not None and bool(self._second.poll())
-
-    def _restart_first(self, num_nodes: int) -> None:
-        kill_tree(self.first)
-        self.first.wait()
-        (self._machines.project / "steps.txt").unlink(missing_ok=True)
-        self.first = self._start_rank(0, num_nodes)
-
-    def _start_rank(self, rank: int, num_nodes: int) -> subprocess.Popen:
-        address = self._machines.wan.address(f"node-{rank}")
-        options = [f"--rank={rank}", f"--nodes={num_nodes}", f"--launch={self._launch}", f"--address={address}"]
-        if self._setting.outage is not None:
-            options.append("--checkpoint")
-        return self._machines.start(rank, [sys.executable, *_script(self._setting), *options])
+def _start_rank(setting: Setting, machines: _Machines, rank: int) -> subprocess.Popen:
+    address = machines.wan.address(f"node-{rank}")
+    options = [f"--rank={rank}", f"--nodes={setting.method.num_nodes}", f"--address={address}"]
+    return machines.start(rank, [sys.executable, *_script(setting), *options])
 
 
-class _Pool:
-    """Types the README's commands. The constructor adds the second machine, which a user does only once."""
-
-    first: subprocess.Popen
-
-    def __init__(self, setting: Setting, machines: _Machines) -> None:
-        self._setting = setting
-        self._machines = machines
-        # `invite` would start this server in the background, where it would outlive the benchmark.
-        server = machines.start(0, [*_GEARTRAIN, "serve", "--address", machines.wan.address("node-0")])
-        machines.wait_until(lambda: bool(machines.log_path(0).read_text()), server)
-        machines.start(0, [*_GEARTRAIN, "invite", "second"]).wait()
-        (invite,) = (word for word in machines.log_path(0).read_text().split() if word.startswith("gt1-"))
-        self._join = machines.start(1, [*_GEARTRAIN, "join", invite])
-        machines.wait_until(lambda: "Connected" in machines.log_path(1).read_text(), self._join)
-
-    def start(self) -> None:
-        self.first = self._machines.start(0, [*_GEARTRAIN, "run", *_script(self._setting)])
-
-    def kill_second(self) -> None:
-        kill_tree(self._join)
-
-    def restart_second(self) -> None:
-        self._join = self._machines.start(1, [*_GEARTRAIN, "join"])
-
-    def second_has_failed(self) -> bool:
-        return self._join.poll() is not None
+def _add_second_machine(machines: _Machines) -> subprocess.Popen:
+    """Type the commands that a user needs only once, and return the `join` that waits for jobs."""
+    # `invite` would start this server in the background, where it would outlive the benchmark.
+    server = machines.start(0, [*_GEARTRAIN, "serve", "--address", machines.wan.address("node-0")])
+    machines.wait_until(lambda: bool(machines.log_path(0).read_text()), server)
+    machines.start(0, [*_GEARTRAIN, "invite", "second"]).wait()
+    (invite,) = (word for word in machines.log_path(0).read_text().split() if word.startswith("gt1-"))
+    join = machines.start(1, [*_GEARTRAIN, "join", invite])
+    machines.wait_until(lambda: "Connected" in machines.log_path(1).read_text(), join)
+    return join
