@@ -177,8 +177,8 @@ BENCHMARKS = (
     Benchmark(
         "headline",
         "speed.headline.benchmark:time_and_loss",
-        55,
-        "a fine-tune on two nodes from 20 Mbit/s to 1 Gbit/s, and the README's chart",
+        35,
+        "a fine-tune on two nodes at 20 Mbit/s, against one node, DDP and hivemind",
         timed=True,
         needs=f"{NAMESPACES}, python3.11-doc and `pip install hivemind==1.1.12`",
     ),
@@ -192,6 +192,14 @@ BENCHMARKS = (
         "`run` against one node and tuned DDP, from 150 Mbit/s to 10 Gbit/s",
         timed=True,
         needs=f"{NAMESPACES}, and nats-server",
+    ),
+    Benchmark(
+        "second-machine",
+        "speed.headline.second_machine:speedups",
+        22,
+        "the README's chart of `run`, tuned DDP and hivemind against the link's speed",
+        timed=True,
+        needs=f"{NAMESPACES}, nats-server and `pip install hivemind==1.1.12`",
     ),
     Benchmark(
         "work-division",

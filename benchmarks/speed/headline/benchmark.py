@@ -1,4 +1,4 @@
-"""Times the same fine-tune under each method and on several links, and draws the README's chart.
+"""Times the same fine-tune under each method, on a slow link.
 
 Finished runs are kept in build/headline, so an interrupted benchmark continues. Delete that folder to measure again.
 """
@@ -13,8 +13,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from benchmarks.common.processes import require_idle_machine
-from benchmarks.common.results import ROOT, File, Header, Outputs
-from benchmarks.speed.headline.figure import plot_speedups
+from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.speed.headline.finetune import STEPS
 from benchmarks.speed.headline.job import held_out_loss, write_project
 from benchmarks.speed.headline.runs import Link, Method, SecondNode, Setting, Timing, run
@@ -23,23 +22,23 @@ FOLDER = ROOT / "build/headline"
 _RUN_FILE = "run.json"
 
 ONE_NODE = Method(key="one", title="one node", script_method="pytorch", num_nodes=1)
-# `auto` never looks ahead in the first 60 steps.
-GEARTRAIN = Method(key="geartrain", title="geartrain", script_method="geartrain", untimed_steps=64)
+GEARTRAIN = Method(key="geartrain", title="geartrain", script_method="geartrain")
 HIVEMIND = Method(key="hivemind", title="hivemind", script_method="hivemind")
 DDP_HOOKS = (
-    Method(key="ddp", title="exact DDP", script_method="pytorch"),
-    Method(key="float16", title="float16", script_method="float16"),
-    Method(key="powersgd", title="PowerSGD", script_method="powersgd"),
+    Method(key="float16", title="DDP with float16", script_method="float16"),
+    Method(key="powersgd", title="DDP with PowerSGD", script_method="powersgd"),
 )
-METHODS = (GEARTRAIN, HIVEMIND, *DDP_HOOKS)
 
-_SLOW_LINK = Link(mbit=20, round_trip=0.08)
-EQUAL = SecondNode(link=_SLOW_LINK)
-SLOW = SecondNode(link=_SLOW_LINK, is_slow=True)
-SECOND_NODES = (EQUAL, SLOW, SecondNode(link=Link(mbit=100)), SecondNode(link=Link(mbit=1000)))
-
-WHOLE_RUNS = ((EQUAL, ONE_NODE), (EQUAL, GEARTRAIN), (EQUAL, HIVEMIND), (SLOW, GEARTRAIN))
-"""These train to the end, and have a final loss. The others are extrapolated."""
+_LINK = Link(mbit=20, round_trip=0.08)
+EQUAL = SecondNode(link=_LINK)
+SLOW = SecondNode(link=_LINK, is_slow=True)
+SETTINGS = (
+    Setting(method=ONE_NODE, second=EQUAL, steps=STEPS),
+    Setting(method=GEARTRAIN, second=EQUAL, steps=STEPS),
+    Setting(method=HIVEMIND, second=EQUAL, steps=STEPS),
+    *(Setting(method=hook, second=EQUAL, steps=STEPS, is_extrapolated=True) for hook in DDP_HOOKS),
+    Setting(method=GEARTRAIN, second=SLOW, steps=STEPS),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,13 +66,10 @@ def measure(setting: Setting, folder: Path) -> Run:
     return TypeAdapter(Run).validate_json(path.read_bytes())
 
 
-def measure_when_idle(node: SecondNode, method: Method) -> Run:
-    if method is ONE_NODE:  # it is timed again for each link, because the machine's speed drifts
-        node = SecondNode(link=node.link)
-    folder = FOLDER / f"{node.link.mbit}-mbit-{'slow' if node.is_slow else 'equal'}-{method.key}"
+def measure_when_idle(setting: Setting) -> Run:
+    folder = FOLDER / f"{setting.method.key}-{'slow' if setting.second.is_slow else 'equal'}"
     if not (folder / _RUN_FILE).exists():
         require_idle_machine()
-    setting = Setting(method=method, second=node, steps=STEPS, is_extrapolated=(node, method) not in WHOLE_RUNS)
     return measure(setting, folder)
 
 
@@ -81,39 +77,25 @@ def time_and_loss(quick: bool) -> Outputs:
     if quick:
         yield from _check_that_all_run()
         return
-    yield from _whole_runs()
-    yield from _speedups()
-
-
-def _whole_runs() -> Outputs:
-    yield Header("method", "second node", "whole command, s", "speedup", "final loss", "against one node")
-    alone = measure_when_idle(EQUAL, ONE_NODE)
-    for node, method in WHOLE_RUNS:
-        result = measure_when_idle(node, method)
-        times = (f"{result.seconds:.0f}", f"{alone.seconds / result.seconds:.2f}")
-        losses = (f"{result.loss:.4f}", f"{100 * (result.loss / alone.loss - 1):+.2f} %")
-        yield method.title, "-" if method is ONE_NODE else node.title, *times, *losses
-
-
-def _speedups() -> Outputs:
-    lines: dict[str, dict[int, float]] = {"geartrain": {}, "DDP with its best hook": {}, "hivemind (local steps)": {}}
-    yield Header("second node", "step alone, s", *(method.title for method in METHODS))
-    for node in SECOND_NODES:
-        alone = measure_when_idle(node, ONE_NODE)
-        runs = {method: measure_when_idle(node, method) for method in METHODS}
-        speedups = {method: alone.timing.step_seconds / each.timing.step_seconds for method, each in runs.items()}
-        cells = [f"{speedups[method]:.2f} ({alone.seconds / each.seconds:.2f})" for method, each in runs.items()]
-        yield node.title, f"{alone.timing.step_seconds:.2f}", *cells
-        if not node.is_slow:
-            points = (speedups[GEARTRAIN], max(speedups[hook] for hook in DDP_HOOKS), speedups[HIVEMIND])
-            for line, speedup in zip(lines.values(), points, strict=True):
-                line[node.link.mbit] = speedup
-    yield File("docs/images/headline.svg", plot_speedups(lines))
+    yield Header("method", "second node", "whole command, s", "speedup", "the cores' speed", "final loss")
+    alone = measure_when_idle(SETTINGS[0])
+    for setting in SETTINGS:
+        result = measure_when_idle(setting)
+        node = "half the speed" if setting.second.is_slow else "equal"
+        speeds = [alone.timing.probe_seconds[0] / seconds for seconds in result.timing.probe_seconds]
+        yield (
+            setting.method.title,
+            "-" if setting.method is ONE_NODE else node,
+            f"{result.seconds:.0f}{' (extrapolated)' if setting.is_extrapolated else ''}",
+            f"{alone.seconds / result.seconds:.2f}",
+            ", ".join(f"{speed:.2f}" for speed in speeds),
+            "-" if result.loss is None else f"{result.loss:.4f} ({100 * (result.loss / alone.loss - 1):+.2f} %)",
+        )
 
 
 def _check_that_all_run() -> Outputs:
     yield Header("method", "loss after three steps")
     with tempfile.TemporaryDirectory() as folder:
-        for method in METHODS:
+        for method in (GEARTRAIN, HIVEMIND, *DDP_HOOKS):
             result = measure(Setting(method=method, second=EQUAL, steps=3), Path(folder) / method.key)
             yield method.title, f"{result.loss:.3f}"

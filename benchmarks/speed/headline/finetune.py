@@ -32,9 +32,6 @@ LEARNING_RATE = 0.002
 """It decays linearly to zero. Without decay, 64 steps on one node ended at 4.51; with half, 4.54; with twice, 4.64."""
 
 POWERSGD_RANK = 4
-HIVEMIND_STEPS_PER_AVERAGE = 16
-HIVEMIND_MATCHMAKING_SECONDS = 3.0
-"""The shortest that its documentation suggests. With the default of 15, it would average only a few times."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,12 +87,6 @@ def record_step(step: int) -> None:
         print(step, time.monotonic(), file=log)
 
 
-def save_atomically(value: object, name: str) -> None:
-    """The other node may read the file as soon as it exists."""
-    torch.save(value, f"{name}.partial")
-    os.rename(f"{name}.partial", name)
-
-
 def train_with_geartrain(model: nn.Module, batches: Tensor, options: Options) -> None:
     """Run a plain loop with the README's five lines, and default options."""
     import geartrain as gt
@@ -113,7 +104,7 @@ def train_with_geartrain(model: nn.Module, batches: Tensor, options: Options) ->
                 record_step(scheduler.last_epoch)
     job.finish()
     if job.is_main:
-        save_atomically(adapters(model), "adapters.pt")
+        torch.save(adapters(model), "adapters.pt")
 
 
 def wrap_in_ddp(model: nn.Module, options: Options) -> nn.Module:
@@ -145,7 +136,7 @@ def train_with_pytorch(model: nn.Module, batches: Tensor, options: Options) -> N
         if options.rank == 0:
             record_step(step + 1)
     if options.rank == 0:
-        save_atomically(adapters(model), "adapters.pt")
+        torch.save(adapters(model), "adapters.pt")
     if options.nodes > 1:
         dist.barrier()
         dist.destroy_process_group()
@@ -159,45 +150,23 @@ def take_number() -> int:
 
 
 def train_with_hivemind(model: nn.Module, batches: Tensor, options: Options) -> None:
-    """Take local steps and average in the background, as in hivemind's quick start, with 16-bit messages."""
-    import hivemind
-
-    peers = []
-    if options.rank > 0:
-        while not Path("peer.pt").exists():
-            time.sleep(0.05)
-        peers = torch.load("peer.pt")
-    dht = hivemind.DHT(initial_peers=peers, host_maddrs=[f"/ip4/{options.address}/tcp/0"], start=True)
-    if options.rank == 0:
-        save_atomically([str(address) for address in dht.get_visible_maddrs()], "peer.pt")
+    import hivemind_peer
 
     local_optimizer = build_optimizer(model)
-    optimizer = hivemind.Optimizer(
-        dht=dht,
-        run_id="headline",
-        optimizer=local_optimizer,
-        batch_size_per_step=BATCH // options.nodes,
-        target_batch_size=HIVEMIND_STEPS_PER_AVERAGE * BATCH,
-        use_local_updates=True,
-        matchmaking_time=HIVEMIND_MATCHMAKING_SECONDS,
-        averaging_timeout=10.0,
-        state_averaging_compression=hivemind.compression.Float16Compression(),
-        verbose=True,
-    )
-    # Each node takes the next part of a batch, so together they train on the same sequences as one node.
-    while True:
-        step, part = divmod(take_number(), options.nodes)
-        if step >= options.steps:
-            break
-        set_learning_rate(local_optimizer, step, options.steps)
-        backward(model, batches[step].chunk(options.nodes)[part])
-        optimizer.step()
+    node = {"rank": options.rank, "nodes": options.nodes, "address": options.address}
+    with hivemind_peer.averaging(local_optimizer, batch=BATCH, **node) as optimizer:
+        # Each node takes the next part of a batch, so together they train on the same sequences as one node.
+        while True:
+            step, part = divmod(take_number(), options.nodes)
+            if step >= options.steps:
+                break
+            set_learning_rate(local_optimizer, step, options.steps)
+            backward(model, batches[step].chunk(options.nodes)[part])
+            optimizer.step()
+            if options.rank == 0:
+                record_step(step + 1)
         if options.rank == 0:
-            record_step(step + 1)
-    if options.rank == 0:
-        save_atomically(adapters(model), "adapters.pt")
-    optimizer.shutdown()
-    dht.shutdown()
+            torch.save(adapters(model), "adapters.pt")
 
 
 METHODS = {

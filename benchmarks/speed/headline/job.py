@@ -33,7 +33,8 @@ def _read_texts() -> tuple[str, str]:
 def write_project(folder: Path) -> None:
     """Create the folder in which the script runs, and download its model, since the nodes have no internet."""
     folder.mkdir(parents=True)
-    shutil.copy(finetune.__file__, folder)
+    for name in ("finetune.py", "hivemind_peer.py"):
+        shutil.copy(Path(__file__).with_name(name), folder)
     (folder / "train.txt").write_text(_read_texts()[0], encoding="utf-8")
     finetune.build_model()
     finetune.read_sequences(folder / "train.txt")

@@ -158,9 +158,19 @@ def train_with_pytorch(model: nn.Module, optimizer: torch.optim.Optimizer, optio
         dist.destroy_process_group()
 
 
+def train_with_hivemind(model: nn.Module, optimizer: torch.optim.Optimizer, options: argparse.Namespace) -> None:
+    import hivemind_peer
+
+    node = {"rank": options.rank, "nodes": options.nodes, "address": options.address}
+    with hivemind_peer.averaging(optimizer, batch=options.batch, **node) as shared:
+        for samples in create_loader(options):
+            model(samples[options.rank :: options.nodes]).backward()
+            end_step(shared, is_first_node=options.rank == 0)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method", choices=["geartrain", "exact", "float16", "powersgd"])
+    parser.add_argument("method", choices=["geartrain", "exact", "float16", "powersgd", "hivemind"])
     parser.add_argument("--millions", type=float, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--steps", type=int, required=True)
@@ -170,12 +180,13 @@ def main() -> None:
     parser.add_argument("--hides-lengths", action="store_true")
     parser.add_argument("--rank", type=int, default=0)
     parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--address", default="")
     parser.add_argument("--bucket-megabytes", type=float, default=25)
     options = parser.parse_args()
 
     tokens = options.accumulate * options.batch * MEAN_TOKENS
     model = LayeredModel(options.millions, float(os.environ.get("SLOWDOWN", 1)) * options.seconds / tokens)
-    train = train_with_geartrain if options.method == "geartrain" else train_with_pytorch
+    train = {"geartrain": train_with_geartrain, "hivemind": train_with_hivemind}.get(options.method, train_with_pytorch)
     train(model, torch.optim.AdamW(model.parameters(), fused=True), options)
 
 

@@ -23,7 +23,6 @@ import numpy as np
 from benchmarks.common.processes import MALLOC_ENV, cpu_seconds, kill_tree, require_idle_machine
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.common.wan import Wan
-from benchmarks.speed.headline import layered_job
 
 FOLDER = ROOT / "build/link-speeds"
 HOOKS = ("exact", "float16", "powersgd")
@@ -34,6 +33,7 @@ PYTORCH_STEPS = 12
 
 _GEARTRAIN = [sys.executable, "-m", "geartrain"]
 _MAX_SECONDS = 1200
+_MIN_AVERAGES = 3
 _ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "COLUMNS": "200", **MALLOC_ENV}
 
 
@@ -118,7 +118,8 @@ class _Lan:
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._project = self._folder / "project"
         self._project.mkdir()
-        shutil.copy(layered_job.__file__, self._project)
+        for name in ("layered_job.py", "hivemind_peer.py"):
+            shutil.copy(Path(__file__).with_name(name), self._project)
         self.wan = stack.enter_context(Wan())
         for rank in range(setting.nodes):
             self.wan.add(f"node-{rank}", mbit=setting.mbit)
@@ -171,6 +172,22 @@ def time_pytorch(setting: LinkSetting, steps: int, hook: str, megabytes: int) ->
         return lan.time_command(command)
 
 
+def time_hivemind(setting: LinkSetting, steps: int) -> LinkTiming:
+    """Raises `RuntimeError` if the nodes have hardly averaged, since they go on without that."""
+    with ExitStack() as stack:
+        lan = _Lan(setting, stack)
+        script = [sys.executable, *setting.script("hivemind", steps), f"--nodes={setting.nodes}"]
+        commands = [
+            [*script, f"--rank={rank}", f"--address={lan.wan.address(f'node-{rank}')}"] for rank in range(setting.nodes)
+        ]
+        for rank in range(1, setting.nodes):
+            lan.start(rank, commands[rank])
+        timing = lan.time_command(commands[0])
+    if timing.log.count(f"Averaged parameters with {setting.nodes} peers") < _MIN_AVERAGES:
+        raise RuntimeError(f"hivemind's nodes have not averaged:\n{timing.log}")
+    return timing
+
+
 def time_geartrain(setting: LinkSetting, steps: int) -> LinkTiming:
     """Run the script on a new pool, whose other machines are already waiting."""
     with ExitStack() as stack:
@@ -185,13 +202,19 @@ def time_geartrain(setting: LinkSetting, steps: int) -> LinkTiming:
 
 
 @dataclass(frozen=True)
-class _Runs:
+class Runs:
     """Makes each run once. Unless it is only a check, a run needs an idle machine, and its timing is kept."""
 
     is_check: bool
 
     def pytorch(self, setting: LinkSetting, steps: int, hook: str = "exact", megabytes: int = 25) -> LinkTiming:
         return self._timing(time_pytorch, setting, steps, hook, megabytes)
+
+    def tuned_ddp(self, setting: LinkSetting, steps: int, hook: str, bucket_sizes: Sequence[int]) -> LinkTiming:
+        return min((self.pytorch(setting, steps, hook, size) for size in bucket_sizes), key=lambda timing: timing.step)
+
+    def hivemind(self, setting: LinkSetting, steps: int) -> LinkTiming:
+        return self._timing(time_hivemind, setting, steps)
 
     def alone(self, setting: LinkSetting, steps: int) -> LinkTiming:
         return self.pytorch(replace(setting, nodes=1, slowdown=1.0, hides_lengths=False), steps)
@@ -216,17 +239,14 @@ def step_times(quick: bool) -> Outputs:
     settings = [LinkSetting(millions=1, seconds=0.3, mbit=50)] if quick else SETTINGS
     steps, pytorch_steps = (40, 6) if quick else (STEPS, PYTORCH_STEPS)
     bucket_sizes = BUCKET_MEGABYTES[-1:] if quick else BUCKET_MEGABYTES
-    runs = _Runs(is_check=quick)
+    runs = Runs(is_check=quick)
     costs = []
     yield Header(
         "parameters", "link, Mbit/s", "nodes", "one node, ms", "exact DDP", "float16", "PowerSGD", "geartrain", "with"
     )
     for setting in settings:
         alone = runs.alone(setting, pytorch_steps)
-        ddp = {}
-        for hook in HOOKS:
-            timings = [runs.pytorch(setting, pytorch_steps, hook, megabytes) for megabytes in bucket_sizes]
-            ddp[hook] = min(timings, key=lambda timing: timing.step)
+        ddp = {hook: runs.tuned_ddp(setting, pytorch_steps, hook, bucket_sizes) for hook in HOOKS}
         ours = runs.geartrain(setting, steps)
         costs.append([(timing.cpu - alone.cpu) / setting.gigabytes for timing in (ddp["exact"], ours)])
         yield (
@@ -247,7 +267,7 @@ def speedups(quick: bool) -> Outputs:
     all_at_once = replace(_SMALL_BATCH, seconds=0.2, batch=2, accumulate=4, sigma=0.8, slowdown=2)
     work = {"all at once": all_at_once} if quick else WORK
     steps = 100 if quick else STEPS  # a node's first tests take about 20 of its steps
-    runs = _Runs(is_check=quick)
+    runs = Runs(is_check=quick)
     yield Header("work", "DDP's steps", "geartrain's steps", "its whole command")
     for name, setting in work.items():
         alone = runs.alone(setting, steps)

@@ -11,10 +11,12 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.common.core_probe import CoreProbe
 from benchmarks.common.processes import MALLOC_ENV, kill_tree, pinned_to
 from benchmarks.common.wan import Wan
 
-TIMED_SECONDS = 20
+TIMED_SECONDS = 30
+UNTIMED_STEPS = 2  # PowerSGD does not compress them
 
 _MAX_SECONDS = 3600
 _GEARTRAIN = [sys.executable, "-m", "geartrain"]
@@ -27,14 +29,12 @@ class Method:
     Attributes:
         key: The name of its folder.
         script_method: The first argument of `finetune.py`.
-        untimed_steps: Those before it has its final pace. PowerSGD does not compress the first two.
     """
 
     key: str
     title: str
     script_method: str
     num_nodes: int = 2
-    untimed_steps: int = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,16 +52,10 @@ class SecondNode:
     link: Link
     is_slow: bool = False
 
-    @property
-    def title(self) -> str:
-        delay = f", {1000 * self.link.round_trip:.0f} ms" if self.link.round_trip else ""
-        speed = ", half the speed" if self.is_slow else ""
-        return f"{self.link.mbit} Mbit/s{delay}{speed}"
-
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """One run. An extrapolated one is stopped `TIMED_SECONDS` after its method's untimed steps."""
+    """One run. An extrapolated one is stopped `TIMED_SECONDS` after the untimed steps."""
 
     method: Method
     second: SecondNode
@@ -76,16 +70,17 @@ class Timing:
     Attributes:
         step_ends: By the number of completed steps.
         exit: When the command ended, or None if it was stopped.
+        probe_seconds: The time of a `CoreProbe` on each node's core.
     """
 
     step_ends: dict[int, float]
-    untimed_steps: int
     exit: float | None
+    probe_seconds: tuple[float, ...] = ()
 
     @property
     def step_seconds(self) -> float:
         """The mean time of the steps after the untimed ones."""
-        first = sorted(self.step_ends)[self.untimed_steps - 1]
+        first = sorted(self.step_ends)[UNTIMED_STEPS - 1]
         last = max(self.step_ends)
         return (self.step_ends[last] - self.step_ends[first]) / (last - first)
 
@@ -110,6 +105,7 @@ def run(setting: Setting, project: Path) -> Timing:
         for rank in range(method.num_nodes):
             wan.add(f"node-{rank}", delay=link.round_trip / 4, mbit=link.mbit)
         machines = _Machines(wan, project, stack)
+        probe = stack.enter_context(CoreProbe(sorted(os.sched_getaffinity(0))[: method.num_nodes]))
         if setting.second.is_slow:
             machines.start(1, ["sh", "-c", "while :; do :; done"])
 
@@ -123,7 +119,7 @@ def run(setting: Setting, project: Path) -> Timing:
 
         exit_seconds = None
         if setting.is_extrapolated:
-            machines.wait_until(lambda: len(_read_steps(project)) >= method.untimed_steps, processes[0])
+            machines.wait_until(lambda: len(_read_steps(project)) >= UNTIMED_STEPS, processes[0])
             time.sleep(TIMED_SECONDS)
         else:
             processes[0].wait(_MAX_SECONDS)
@@ -131,7 +127,7 @@ def run(setting: Setting, project: Path) -> Timing:
         if any(process.poll() for process in processes):
             raise RuntimeError(f"a node has failed; see the logs in {project.parent}")
     step_ends = {step: clock - begin for step, clock in _read_steps(project).items()}
-    return Timing(step_ends=step_ends, untimed_steps=method.untimed_steps, exit=exit_seconds)
+    return Timing(step_ends=step_ends, exit=exit_seconds, probe_seconds=probe.seconds)
 
 
 def _read_steps(project: Path) -> dict[int, float]:
