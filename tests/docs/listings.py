@@ -1,17 +1,15 @@
-"""Generates the lists of errors, tasks, clusters and attachable strategies from the code, and the README's table."""
+"""Generates the lists of errors, tasks, clusters and attachable strategies from the code."""
 
 import dataclasses
 import inspect
 from collections.abc import Mapping
 
-from benchmarks.common.results import REGION, Header, format_table
 from geartrain.cli.strategy_description import _collect_option_docs, _split_docstring
 from geartrain.common import errors
 from geartrain.simulator.cluster import device, injected_faults, list_presets, load_cluster, overrides, spec
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.tasks.registry import TASKS
 from tests.docs.markdown import docstring_to_markdown, markdown_table, replace_block
-from tests.docs.pages import ROOT
 from tests.strategy_docs import url_of
 
 CLUSTER_TABLES = {
@@ -36,26 +34,12 @@ CLUSTER_TABLES = {
 def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     """Return the up-to-date text of the pages with these lists."""
     contents = {
-        "README.md": summarize_link_speeds(),
         "reference/errors.md": list_errors(),
         "reference/tasks.md": list_tasks(),
         "reference/clusters.md": list_clusters(),
         "train/own-loop.md": list_attachable_strategies(),
     }
     return {page: replace_block(pages[page], content) for page, content in contents.items()}
-
-
-def summarize_link_speeds() -> str:
-    """Return each method's speedup on two nodes in the benchmark `link-speeds`."""
-    published = dict(REGION.findall((ROOT / "benchmarks/RESULTS.md").read_text(encoding="utf-8")))["link-speeds"]
-    rows = []
-    for line in [line for line in published.splitlines() if line.startswith("|")][2:]:
-        size, mbit, nodes, alone, exact, float16, powersgd, ours, _ = line.replace(",", "").strip("| ").split(" | ")
-        if nodes == "2":
-            speedups = [f"{int(alone) / int(each):.2f}" for each in (ours, exact, float16, powersgd)]
-            rows.append((size, alone, mbit, *speedups))
-    header = Header("weights", "step alone, ms", "link, Mbit/s", "geartrain", "DDP", "with float16", "with PowerSGD")
-    return format_table(header, rows)
 
 
 def describe_class(kind: type) -> str:

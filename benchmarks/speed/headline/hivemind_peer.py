@@ -1,4 +1,4 @@
-"""hivemind as in its quick start: local steps, and 16-bit averages in the background. Both scripts import this copy."""
+"""hivemind as in its quick start: local steps, and averages in 16 bits. It is copied beside each script."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import hivemind
 from torch.optim import Optimizer
 
 STEPS_PER_AVERAGE = 16
+"""More would be faster, but this already raises the fine-tune's loss by about 1 %, which is the limit for `auto`."""
+
 MATCHMAKING_SECONDS = 3.0
 """The shortest that its documentation suggests. With the default of 15, it would average only a few times."""
 

@@ -15,7 +15,7 @@ SETTINGS = tuple(LinkSetting(millions=10, seconds=1, mbit=mbit) for mbit in (50,
 HIVEMIND_STEPS = 96
 
 METHODS = ("geartrain", "tuned DDP", "DDP with PowerSGD", "hivemind")
-_CHANGE_THE_UPDATES = METHODS[2:]
+_DASHED = METHODS[2:]
 _FONT_SIZE = 15
 
 
@@ -47,12 +47,12 @@ def plot_speedups(by_link: Mapping[int, Sequence[float]]) -> str:
         for method, speedup in zip(METHODS, speedups, strict=True)
     ]
     link_axis = alt.Axis(values=sorted(by_link), format=",d", grid=False, labelFlush=False)
-    dashes = [[6, 4] if method in _CHANGE_THE_UPDATES else [1, 0] for method in METHODS]
+    dashes = [[6, 4] if method in _DASHED else [1, 0] for method in METHODS]
     lines = (
         alt.Chart({"values": rows})
         .mark_line()
         .encode(
-            alt.X("mbit:Q", title="link, Mbit/s", scale=alt.Scale(type="log", padding=16), axis=link_axis),
+            alt.X("mbit:Q", title="link, Mbit/s", scale=alt.Scale(type="log", nice=False), axis=link_axis),
             alt.Y("speedup:Q", title="times as fast as one machine", scale=alt.Scale(domain=[0, 2])).axis(tickCount=4),
             alt.Color("method:N", title=None, scale=alt.Scale(domain=METHODS, range=PALETTE[: len(METHODS)])),
             alt.StrokeDash("method:N", title=None, scale=alt.Scale(domain=METHODS, range=dashes)),
@@ -62,7 +62,7 @@ def plot_speedups(by_link: Mapping[int, Sequence[float]]) -> str:
     no_gain = alt.Chart({"values": [{"speedup": 1}]}).mark_rule(color=COLORS["muted"]).encode(alt.Y("speedup:Q"))
     subtitle = [
         "Measured steps of 10 million weights, with a sleep of 1 s in place of a GPU.",
-        "Dashed methods change the updates: rank-4 gradients, or local steps.",
+        "Solid lines round gradients at most; dashed ones use rank 4 or local steps.",
     ]
     title = alt.Title("What a second machine gains", subtitle=subtitle)
     chart = alt.layer(no_gain, lines).properties(title=title, width=420, height=220)
