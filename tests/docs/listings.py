@@ -10,6 +10,7 @@ from geartrain.simulator.cluster import device, injected_faults, list_presets, l
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.tasks.registry import TASKS
 from tests.docs.markdown import docstring_to_markdown, markdown_table, replace_block
+from tests.docs.pages import ROOT
 from tests.strategy_docs import url_of
 
 CLUSTER_TABLES = {
