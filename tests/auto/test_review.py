@@ -260,6 +260,7 @@ def test_a_node_that_did_not_help_is_tried_again():
 
 @pytest.mark.parametrize(("slow_steps", "returns"), [(range(100, 200), 1), (range(100, 9000), 0)])
 def test_a_return_from_standby_gets_a_line_only_if_the_node_stays(slow_steps, returns, caplog):
+    caplog.set_level("WARNING", "geartrain")  # only `--verbose` shows the trials
     job = Job([Node(link=0.3)], slow_steps=slow_steps, slow_factor=50).run(5000)
     assert 2 in job.sizes[200:]
     assert caplog.text.count("stand by until they help") == 1
