@@ -101,8 +101,9 @@ def a_resumed_job_has_other_options(folder):
 
 def shares_follow_the_speeds(folder, strategy, **options):
     with ElasticJob(folder, strategy, min_nodes=2, **options) as job:
-        job.start("a", batch_seconds=0.4)
-        job.start("b", batch_seconds=1.2)
+        # b saves 0.3 s of a step. On a busy machine a round takes 0.2 s, and with less gain `auto` rightly drops b.
+        job.start("a", batch_seconds=1.2)
+        job.start("b", batch_seconds=3.6)
         job.wait_for_rounds("ab", 25)
         shares = job.last_share("a"), job.last_share("b")
         job.finish("ab")
