@@ -3,7 +3,7 @@
 import errno
 import os
 import sys
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -110,8 +110,8 @@ class SlowWeights(Shrinking):
 
     def __init__(self, parameters):
         super().__init__(parameters)
-        self.count = 0
-        self.state = defaultdict(dict)
+        self.counts = {"steps": 0}
+        self.moves = {}
         self.slow = [[each.detach().clone() for each in group["params"]] for group in self.param_groups]
 
     def state_dict(self):
@@ -119,15 +119,22 @@ class SlowWeights(Shrinking):
 
     def train_on(self, compute_loss):
         super().train_on(compute_loss)
-        self.count += 1
-        if self.count % 4 == 0:
+        self.counts["steps"] += 1
+        if self.counts["steps"] % 4 == 0:
             for parameter, slow in zip(self.param_groups[0]["params"], self.slow[0], strict=True):
-                move = 0.5 * (parameter.data - slow) + 0.5 * self.state[parameter].get("move", 0)
-                self.state[parameter]["move"] = move
+                move = 0.5 * (parameter.data - slow) + 0.5 * self.moves.get(parameter, 0)
+                self.moves[parameter] = move
                 parameter.data.copy_(slow.add_(move))
 
 
-@pytest.mark.parametrize("wrapper", [TwoPhases, Shrinking, SlowWeights])
+class BorrowsGroups(SlowWeights):
+    """Has no groups of its own, like Accelerate's wrapper, but keeps state."""
+
+    optimizer = property(lambda self: self.base)
+    param_groups = property(lambda self: self.base.param_groups, lambda self, groups: None)
+
+
+@pytest.mark.parametrize("wrapper", [TwoPhases, Shrinking, SlowWeights, BorrowsGroups])
 def test_a_script_with_an_optimizer_wrapper_resumes_exactly(wrapper):
     def train_wrapped(attach, crash_epoch=None, **options):
         model = make_model()

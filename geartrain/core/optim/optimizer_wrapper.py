@@ -123,10 +123,10 @@ def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer that updates the parameters, unwrapping Accelerate and Lightning Fabric too.
 
     Their wrappers own no parameters and may skip a `step()` call, so only the inner optimizer's hooks report real
-    steps.
+    steps. A wrapper with its own state, such as Lookahead, changes the parameters too, and so is not unwrapped.
     """
     current: Any = optimizer
-    while "param_groups" not in vars(current):
+    while vars(current).keys().isdisjoint({"param_groups", "state"}):
         inner = getattr(current, "optimizer", None)
         if not isinstance(inner, Optimizer) or inner is current:
             raise StrategyError(
