@@ -111,6 +111,7 @@ class SlowWeights(Shrinking):
     def __init__(self, parameters):
         super().__init__(parameters)
         self.counts = {"steps": 0}
+        self.base.state["whole model"] = {"rounds": 0, **dict.fromkeys(self.param_groups[0]["params"], 1)}
         self.moves = {}
         self.slow = [[each.detach().clone() for each in group["params"]] for group in self.param_groups]
 
@@ -121,8 +122,12 @@ class SlowWeights(Shrinking):
         super().train_on(compute_loss)
         self.counts["steps"] += 1
         if self.counts["steps"] % 4 == 0:
+            shared = self.state["whole model"]
+            shared["rounds"] += 1
             for parameter, slow in zip(self.param_groups[0]["params"], self.slow[0], strict=True):
-                move = 0.5 * (parameter.data - slow) + 0.5 * self.moves.get(parameter, 0)
+                move = (parameter.data - slow + self.moves.get(parameter, 0)) / (
+                    1 + self.state["whole model"]["rounds"]
+                )
                 self.moves[parameter] = move
                 parameter.data.copy_(slow.add_(move))
 

@@ -8,29 +8,44 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.attach.wrappers.detection import base_optimizers
-from geartrain.common.torch_compat import tree_map
 from geartrain.core.gradients.backward import optimizer_parameters
 from geartrain.core.model.local_shards import as_dtensor_like, is_dtensor, local_tensor
 
 
 def optimizer_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return the state, with this worker's shards of any DTensors."""
-    if bases := base_optimizers(optimizer):
-        return _wrapper_state(optimizer, bases)
-    saved = optimizer.state_dict()
-    return {**saved, "state": {index: _local_values(values) for index, values in saved["state"].items()}}
+    names = {id(parameter): name for name, parameter in _named_parameters(optimizer).items()}
+    bases = base_optimizers(optimizer)
+    if not bases:
+        saved = optimizer.state_dict()
+        return {**saved, "state": _storable(saved["state"], names)}
+    # The `state_dict` of a wrapper such as SAM or Lookahead often lacks its base's state, or its own.
+    attributes = {}
+    for name, value in vars(optimizer).items():
+        is_shared = any(value is base.state or value is base.defaults for base in bases)
+        if not is_shared and _is_plain(value):
+            attributes[name] = _storable(value, names)
+    return {"bases": [optimizer_state(base) for base in bases], "attributes": attributes}
 
 
 def load_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Restore the result of `optimizer_state`."""
-    if "bases" in saved:
-        _load_wrapper_state(optimizer, saved)
+    named = _named_parameters(optimizer)
+    parameters = list(named.values())
+    if "bases" not in saved:
+        state = {}
+        for key, values in saved["state"].items():  # a key that is no index holds state of the whole optimizer
+            state[key] = _restored(values, named, parameters[key] if isinstance(key, int) else None)
+        optimizer.load_state_dict({**saved, "state": state})
         return
-    parameters = optimizer_parameters(optimizer)
-    state = {}
-    for index, values in saved["state"].items():
-        state[index] = {key: placed_like(value, parameters[index]) for key, value in values.items()}
-    optimizer.load_state_dict({**saved, "state": state})
+    for base, saved_base in zip(base_optimizers(optimizer), saved["bases"], strict=True):
+        _load_in_place(base, saved_base)
+    for name, value in saved["attributes"].items():
+        restored = _restored(value, named, parameters[0], moves_to_device=True)
+        if isinstance(current := vars(optimizer).get(name), dict):  # it may be a `defaultdict`
+            current.update(restored)
+        else:
+            setattr(optimizer, name, restored)
 
 
 def placed_like(saved: Any, like: Any) -> Any:
@@ -40,56 +55,55 @@ def placed_like(saved: Any, like: Any) -> Any:
     return saved
 
 
-def _local_values(values: dict[str, Any]) -> dict[str, Any]:
-    return {key: local_tensor(value) if is_dtensor(value) else value for key, value in values.items()}
-
-
-def _wrapper_state(wrapper: Optimizer, bases: list[Optimizer]) -> dict[str, Any]:
-    """The `state_dict` of a wrapper such as SAM or Lookahead often lacks its base's state, or its own."""
-    indices = {id(parameter): index for index, parameter in enumerate(optimizer_parameters(wrapper))}
-    attributes = {}
-    per_parameter = {}
-    for name, value in vars(wrapper).items():
-        if name == "defaults" or any(value is base.state for base in bases):
-            continue
-        if isinstance(value, dict) and value and all(id(key) in indices for key in value):
-            local = tree_map(lambda leaf: local_tensor(leaf) if is_dtensor(leaf) else leaf, list(value.values()))
-            per_parameter[name] = {indices[id(key)]: each for key, each in zip(value, local, strict=True)}
-        elif _is_plain(value):
-            attributes[name] = value
-    saved_bases = [optimizer_state(base) for base in bases]
-    return {"bases": saved_bases, "per_parameter": per_parameter, "attributes": attributes}
+def _named_parameters(optimizer: Optimizer) -> dict[str, Any]:
+    return {f"parameter {index}": parameter for index, parameter in enumerate(optimizer_parameters(optimizer))}
 
 
 def _is_plain(value: Any) -> bool:
     """Return whether `value` is a counter, a copy of weights, or a list or a dictionary of such values."""
-    if type(value) is dict and all(isinstance(key, str | int) for key in value):
-        return _is_plain(list(value.values()))
+    if isinstance(value, dict):
+        entries = [each for each in value.values() if not (isinstance(each, dict) and not each)]
+        return all(isinstance(key, str | int | nn.Parameter) for key in value) and _is_plain(entries)
     if isinstance(value, list):
         return bool(value) and all(map(_is_plain, value))
-    return isinstance(value, int | float | Tensor) and not (isinstance(value, nn.Parameter) or is_dtensor(value))
+    return isinstance(value, int | float | str | Tensor | None) and not isinstance(value, nn.Parameter)
 
 
-def _load_wrapper_state(wrapper: Optimizer, saved: dict[str, Any]) -> None:
-    for base, saved_base in zip(base_optimizers(wrapper), saved["bases"], strict=True):
-        # Loading replaces these objects, but the wrapper shares them.
-        state = base.state
-        groups = base.param_groups
-        load_optimizer_state(base, saved_base)
-        if base.state is not state:
-            state.clear()
-            state.update(base.state)
-            for group, loaded in zip(groups, base.param_groups, strict=True):
-                group.update(loaded)
-            base.state = state
-            base.param_groups = groups
-    parameters = optimizer_parameters(wrapper)
-    for name, values in saved["per_parameter"].items():
-        restored = {parameters[index]: _restored(value, parameters[index]) for index, value in values.items()}
-        vars(wrapper).setdefault(name, {}).update(restored)
-    for name, value in saved["attributes"].items():
-        setattr(wrapper, name, _restored(value, parameters[0]))
+def _storable(value: Any, names: dict[int, str]) -> Any:
+    """Replace each DTensor by its shard, and each parameter that is a key by its name."""
+    if isinstance(value, dict):
+        return {names.get(id(key), key): _storable(each, names) for key, each in value.items()}
+    if type(value) is list:
+        return [_storable(each, names) for each in value]
+    return local_tensor(value) if is_dtensor(value) else value
 
 
-def _restored(value: Any, like: Tensor) -> Any:
-    return tree_map(lambda leaf: placed_like(leaf.to(like.device), like) if isinstance(leaf, Tensor) else leaf, value)
+def _restored(value: Any, named: dict[str, Any], like: Tensor | None, *, moves_to_device: bool = False) -> Any:
+    """Invert `_storable`, for a value that belongs to the parameter `like`."""
+    if isinstance(value, dict):
+        return {
+            named.get(key, key): _restored(
+                each, named, named.get(key, like), moves_to_device=moves_to_device or key in named
+            )
+            for key, each in value.items()
+        }
+    if type(value) is list:
+        return [_restored(each, named, like, moves_to_device=moves_to_device) for each in value]
+    if moves_to_device and isinstance(value, Tensor) and like is not None:
+        value = value.to(like.device)
+    return placed_like(value, like)
+
+
+def _load_in_place(base: Optimizer, saved: dict[str, Any]) -> None:
+    """Loading replaces an optimizer's state and groups, but its wrapper shares those objects."""
+    state = base.state
+    groups = base.param_groups
+    load_optimizer_state(base, saved)
+    if base.state is state:
+        return
+    state.clear()
+    state.update(base.state)
+    for group, loaded in zip(groups, base.param_groups, strict=True):
+        group.update(loaded)
+    base.state = state
+    base.param_groups = groups

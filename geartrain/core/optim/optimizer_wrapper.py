@@ -123,10 +123,10 @@ def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer that updates the parameters, unwrapping Accelerate and Lightning Fabric too.
 
     Their wrappers own no parameters and may skip a `step()` call, so only the inner optimizer's hooks report real
-    steps. A wrapper with its own state, such as Lookahead, changes the parameters too, and so is not unwrapped.
+    steps. A wrapper with any attribute of a real optimizer, such as Lookahead, changes the update, and so stays.
     """
     current: Any = optimizer
-    while vars(current).keys().isdisjoint({"param_groups", "state"}):
+    while vars(current).keys().isdisjoint({"param_groups", "state", "defaults"}):
         inner = getattr(current, "optimizer", None)
         if not isinstance(inner, Optimizer) or inner is current:
             raise StrategyError(
