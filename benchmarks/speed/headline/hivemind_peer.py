@@ -12,7 +12,7 @@ import hivemind
 from torch.optim import Optimizer
 
 STEPS_PER_AVERAGE = 16
-"""More would be faster, but this has already raised the fine-tune's loss by 0.9 %, and `auto` may add only 1 %."""
+"""More would be faster, but this already raises the fine-tune's loss by about 1 %, which is the limit for `auto`."""
 
 MATCHMAKING_SECONDS = 3.0
 """The shortest that its documentation suggests. With the default of 15, it would average only a few times."""
