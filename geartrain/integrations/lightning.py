@@ -190,7 +190,6 @@ class GeartrainStrategy(MpsCapableStrategy):
             self.check_can_share(trainer)
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
             self._accumulation = trainer.accumulate_grad_batches
-            self._set_while_training(trainer, "accumulate_grad_batches", 1)
             if self._is_helper:
                 self._follow_main_node()
 
@@ -262,6 +261,8 @@ class GeartrainStrategy(MpsCapableStrategy):
         )
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
+        # Lightning gets one item per step. Until now, the script may have divided the length of its own loader by this.
+        self._set_while_training(trainer, "accumulate_grad_batches", 1)
         for name in ("limit_train_batches", "val_check_interval"):  # an integer counts batches
             if isinstance(getattr(trainer, name), int) and not self._is_helper:
                 self._set_while_training(trainer, name, math.ceil(getattr(trainer, name) / self._accumulation))
@@ -359,19 +360,19 @@ class GeartrainStrategy(MpsCapableStrategy):
                     stack.enter_context(self._loop.around_passes())
                 if self._logs is not None:
                     stack.enter_context(self._logs.testing())
-                output = super().training_step(*args, **options)
+                output = self._module_training_step(*args, **options)
             return output
         if self._logs is None or step is None:
-            return super().training_step(*args, **options)
+            return self._module_training_step(*args, **options)
         collecting = self._logs.collecting(
             step, self._microbatch_index, ends_epoch=_ends_epoch(self.lightning_module.trainer)
         )
         if self._microbatch_index > 0:  # within `backward`
             with collecting:
-                return super().training_step(*args, **options)
+                return self._module_training_step(*args, **options)
         self._make_up_lost_shares(step)
         with self._loop.around_passes(), collecting:
-            output = super().training_step(*args, **options)
+            output = self._module_training_step(*args, **options)
             if self._logs is not None:
                 self._logs.send(output)
         if (whole := self._repeat_void_step()) is not None:
@@ -379,6 +380,18 @@ class GeartrainStrategy(MpsCapableStrategy):
         if not self.lightning_module.automatic_optimization:
             self._log_step()
         return output
+
+    def _module_training_step(self, *args: Any, **options: Any) -> Any:
+        """The script's loss may depend on its accumulation."""
+        if self._job_steps is None:
+            return super().training_step(*args, **options)
+        trainer = self.lightning_module.trainer
+        hidden = trainer.accumulate_grad_batches
+        trainer.accumulate_grad_batches = self._accumulation
+        try:
+            return super().training_step(*args, **options)
+        finally:
+            trainer.accumulate_grad_batches = hidden
 
     def _make_up_lost_shares(self, step: LoadedStep) -> None:
         assert self._job_steps is not None, "they have given the step"

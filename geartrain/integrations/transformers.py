@@ -6,7 +6,7 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Iterator, Sequence, Sized
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -33,6 +33,7 @@ from geartrain.integrations.loop_adapter import (
     TrainingLoopAdapter,
     is_helper_node,
 )
+from geartrain.integrations.trainer_arguments import TrainerArguments
 from geartrain.integrations.trainer_items import WatchedItems
 from geartrain.integrations.trainer_logs import TrainerLogs
 
@@ -118,6 +119,7 @@ class GeartrainTrainer(Trainer):
         self._local_data = local_data
         self._coupled_loss = coupled_loss
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
+        self._arguments: TrainerArguments | None = None  # likewise
         self._loaded_step: LoadedStep | None = None
         self._job_losses: Sequence[float] | None = None  # while it trains in an elastic job
         self._num_logged_losses = 0
@@ -187,8 +189,10 @@ class GeartrainTrainer(Trainer):
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
         """Return the batches of a step. The first call attaches the strategy, after any checkpoint has been loaded."""
+        if self._arguments is not None:
+            self._arguments.show_accumulation()
         job = self._loop.job or self._attach_strategy()
-        if self._job_steps is None:
+        if self._arguments is None:
             return super().get_batch_samples(epoch_iterator, num_batches, device)
         step = next(epoch_iterator, None)
         self._loaded_step = step
@@ -199,7 +203,9 @@ class GeartrainTrainer(Trainer):
                 self.control.should_training_stop = True
                 self.control.should_save = job.ctx.elastic is not None and job.ctx.elastic.has_left
             return [], None
-        return step.batches[:1], self._count_items(step, device)  # `training_step` runs the others too
+        num_items = self._count_items(step, device)
+        self._arguments.hide_accumulation()  # until `_StepCallback`
+        return step.batches[:1], num_items  # `training_step` runs the others too
 
     def _count_items(self, step: LoadedStep, device: Any) -> Any:
         counted = [batch for batch, factor in zip(step.batches, step.factors, strict=True) if factor > 0]
@@ -230,7 +236,10 @@ class GeartrainTrainer(Trainer):
         return loss
 
     def _run_microbatches(self, model: nn.Module, job: AttachedJob, step: LoadedStep, num_items_in_batch: Any) -> Any:
-        factors = step.factors
+        # The script may divide its loss by this count, or by any other. So it is the main node's, on every node.
+        count = math.ceil(self._num_main_batches(job, step))
+        self.current_gradient_accumulation_steps = count
+        factors = [factor * count / len(step.batches) for factor in step.factors]
         num_items = [num_items_in_batch] * len(factors)
         self._weigh_batches = lambda: None
         if num_items_in_batch is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False:
@@ -243,7 +252,6 @@ class GeartrainTrainer(Trainer):
             num_items = [_scale_items(num_items_in_batch, factor) for factor in factors]
             if step.is_whole and not job.driver.dispatcher.shield.is_void:
                 num_items[0] = self._watch_items(job, step, num_items[0])
-        self.current_gradient_accumulation_steps = len(step.batches)
         self._earlier_loss = 0
         for index, batch in enumerate(step.batches):
             self.accelerator.sync_gradients = index == len(step.batches) - 1
@@ -274,16 +282,18 @@ class GeartrainTrainer(Trainer):
         self._weigh_batches = weigh
         return num_items
 
-    def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
-        """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
+    def _num_main_batches(self, job: AttachedJob, step: LoadedStep) -> float:
+        """Return how many batches each of the main node's workers would compute in this step without the job."""
         loader_batch = job.driver.progress.plan.loader_batch
         num_main_workers = job.ctx.num_workers  # if it continues alone
         if job.ctx.elastic is not None and (record := job.ctx.elastic.record) is not None:
             loader_batch = record.spec.loader_batch
             num_main_workers = len(record.main.shards)
-        num_means: float = math.ceil(step.num_job_samples / (loader_batch or step.num_job_samples))
-        # If it averages tokens, the Trainer multiplies every loss by its own processes.
-        num_means /= job.ctx.num_workers if self.args.average_tokens_across_devices else num_main_workers
+        return max(1, math.ceil(step.num_job_samples / (loader_batch or step.num_job_samples or 1))) / num_main_workers
+
+    def _factors_of_means(self, job: AttachedJob, step: LoadedStep) -> list[float]:
+        """Return what each micro-batch's mean loss counts, if the main node's Trainer adds up one for each batch."""
+        num_means = self._num_main_batches(job, step)
         # The exchange weights this worker by its items. It cannot know the others', and assumes as many per sample.
         own_fraction = max(1, sum(microbatch.num_counted for microbatch in step.microbatches)) / step.num_job_samples
         if step.is_whole and not self._local_data:  # an epoch's last batch may be smaller, and counts as much
@@ -308,7 +318,7 @@ class GeartrainTrainer(Trainer):
         job = self._loop.attach_strategy(
             self.model,
             [self.optimizer.optimizer],
-            num_microbatches=self.args.gradient_accumulation_steps,
+            num_microbatches=self.args.gradient_accumulation_steps if self._job_steps is None else 1,
             last_backward=lambda: self.accelerator.sync_gradients,
             schedulers=[self.lr_scheduler],
             max_grad_norm=self.args.max_grad_norm or None,
@@ -349,14 +359,20 @@ class GeartrainTrainer(Trainer):
         except Exception as error:
             continue_alone(error)
             return loader
-        self._set_while_training(self, _job_steps=job_steps, _loaded_step=None)
-        # The job accumulates, finds the position in the data, and weights the workers by their tokens.
-        self._set_while_training(
-            self.args, gradient_accumulation_steps=1, ignore_data_skip=True, average_tokens_across_devices=False
-        )
-        # Before the script's callbacks, which may read the epoch.
-        self.callback_handler.callbacks.insert(0, _EpochCallback(self._loop, job_steps))
-        self._restore.callback(self.remove_callback, _EpochCallback)
+        arguments = TrainerArguments(self.args)
+        self._restore.callback(arguments.restore)
+        self._set_while_training(self, _job_steps=job_steps, _arguments=arguments, _loaded_step=None)
+        # Before the script's callbacks, which may read the epoch and the arguments.
+        self.callback_handler.callbacks.insert(0, _StepCallback(self._loop, job_steps, arguments))
+        self._restore.callback(self.remove_callback, _StepCallback)
+        on_epoch_begin = self.callback_handler.on_epoch_begin
+
+        def begin_epoch(*args: Any, **options: Any) -> Any:
+            control = on_epoch_begin(*args, **options)
+            arguments.hide_accumulation()  # until `get_batch_samples`
+            return control
+
+        self._set_while_training(self.callback_handler, on_epoch_begin=begin_epoch)
         if is_helper_node():
             self._follow_main_node()
         return job_steps
@@ -389,7 +405,11 @@ class GeartrainTrainer(Trainer):
 
     def set_initial_training_values(self, *args: Any, **options: Any) -> Any:
         """Return the length of the training. On other nodes it has no end, since a restarted job repeats steps."""
+        if self._arguments is None:
+            return super().set_initial_training_values(*args, **options)
+        self._arguments.hide_accumulation()
         num_epochs, steps_per_epoch, *others = super().set_initial_training_values(*args, **options)
+        self._arguments.show_accumulation()
         if is_helper_node():
             num_epochs = sys.maxsize
             steps_per_epoch = sys.maxsize
@@ -476,7 +496,8 @@ class GeartrainTrainer(Trainer):
         super()._maybe_log_save_evaluate(*args, **options)
 
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
-        with self._loop.use_synchronized_model():
+        arguments = nullcontext() if self._arguments is None else self._arguments.as_in_script()
+        with self._loop.use_synchronized_model(), arguments:
             super()._save_checkpoint(*args, **options)
         self._loop.note_checkpoint()
 
@@ -517,12 +538,16 @@ def _is_not_about_empty_epoch(record: logging.LogRecord) -> bool:
     return "not to be a single sample" not in str(record.msg)
 
 
-class _EpochCallback(TrainerCallback):
-    """Shows the job's epoch, where the Trainer would count from this node's first step."""
+class _StepCallback(TrainerCallback):
+    """Shows the script's arguments, and the job's epoch, where the Trainer would count from this node's first step."""
 
-    def __init__(self, loop: TrainingLoopAdapter, job_steps: JobSteps) -> None:
+    def __init__(self, loop: TrainingLoopAdapter, job_steps: JobSteps, arguments: TrainerArguments) -> None:
         self._loop = loop
         self._source = job_steps.source
+        self._arguments = arguments
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **options: Any) -> None:
+        self._arguments.show_accumulation()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
         job = self._loop.job

@@ -23,11 +23,12 @@ SECONDS_PER_SAMPLE = 0.004  # so that the nodes are about equally fast
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """`clip_by` is "norm" or "value"."""
+    """`clip_by` is "norm" or "value". With `reads_accumulation`, the loss and the learning rate depend on that."""
 
     accumulation: int = 1
     clip_by: str = "norm"
     limit: float | None = None
+    reads_accumulation: bool = False
 
 
 class Regression(nn.Module):
@@ -139,10 +140,22 @@ def trainer(recipe, model, strategy=None):
     )
     rows = [{"labels": getattr(model, "labels_of", int)(row)} for row in range(ROWS)]
     options = {"model": model, "args": args, "train_dataset": rows, "optimizers": (model.build_optimizer(), None)}
+
+    class Reading(transformers.Trainer):
+        def compute_loss(self, *args, **options):
+            count = self.args.gradient_accumulation_steps + self.current_gradient_accumulation_steps
+            return super().compute_loss(*args, **options) / count
+
+    class Slowing(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, optimizer, **options):
+            optimizer.param_groups[0]["lr"] = 1 / args.gradient_accumulation_steps
+
+    base = Reading if recipe.reads_accumulation else transformers.Trainer
+    options["callbacks"] = [Slowing] if recipe.reads_accumulation else []
     if strategy:
-        GeartrainTrainer(strategy=strategy, **options).train()
+        type("Shared", (GeartrainTrainer, base), {})(strategy=strategy, **options).train()
     else:
-        transformers.Trainer(**options).train()
+        base(**options).train()
 
 
 def lightning(recipe, model, strategy=None):
@@ -156,14 +169,18 @@ def lightning(recipe, model, strategy=None):
             self.model = model
 
         def training_step(self, rows):
-            return self.model(rows)
+            count = self.trainer.accumulate_grad_batches if recipe.reads_accumulation else 1
+            return {"loss": self.model(rows)["loss"] / count}
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
             if not is_extra_step():
                 self.model.batch_ends.append(flat_weights(self.model) * bool(outputs["loss"] > 0))
 
         def configure_optimizers(self):
-            return self.model.build_optimizer()
+            optimizer = self.model.build_optimizer()
+            if recipe.reads_accumulation:
+                optimizer.param_groups[0]["lr"] = 1 / self.trainer.accumulate_grad_batches
+            return optimizer
 
     Trainer(
         accelerator="cpu",

@@ -73,6 +73,20 @@ def test_a_short_last_accumulation_has_the_weight_of_the_plain_script(script, mo
         torch.testing.assert_close(shared.batch_ends, plain.batch_ends)  # what a moving average in that hook sees
 
 
+@pytest.mark.parametrize(
+    ("script", "model_class"), [(lightning, Regression), (trainer, Regression), (trainer, PartlySummedItems)]
+)
+def test_a_script_sees_its_own_accumulation(script, model_class, tmp_path):
+    recipe = replace(SHORT_LAST_STEP, reads_accumulation=True)
+
+    def main():
+        return [trained(script, recipe, model_class, strategy) for strategy in (None, "ddp")]
+
+    for plain, shared in on_two_nodes(main, tmp_path):
+        assert 0 < shared.num_samples < plain.num_samples
+        torch.testing.assert_close(flat_weights(shared), flat_weights(plain))
+
+
 @pytest.mark.parametrize(("coupled_loss", "first_share"), [(False, 0.5), (None, 1)])  # None begins with the split test
 def test_a_short_last_accumulation_has_that_weight_on_a_fixed_cluster(coupled_loss, first_share):
     """`test_libraries.py` compares the Trainer and Lightning with their own DDP."""
