@@ -84,7 +84,7 @@ def doctor(
             return _EXIT_CODES[result.outcome]
 
         raise typer.Exit(run_and_report(command, show, as_json))
-    reject_flags(context, ("join", "out"), "only the test of training takes these")
+    reject_flags(context, ("join", "out"), "only `doctor --train` takes these")
     import_at_startup("geartrain.cli.doctor.doctor")
     with output_to_stderr():  # older releases of Gloo print a line per connection
         report = geartrain.doctor(cluster_out=cluster_out, overwrite=overwrite, workers=workers, device=device)
