@@ -1,7 +1,6 @@
 """A user's loop on two nodes of an elastic job, against the same loop without geartrain on the faster one.
 
 Loading, training and evaluating are sleeps, so the ideal is known, and the cores are free for the job's own work.
-An equal node should give a speedup of 1.7, and a slow one should cost at most 3 %.
 """
 
 from __future__ import annotations
@@ -123,7 +122,7 @@ def speedups(quick: bool) -> Outputs:
         if script not in seconds_alone:
             [seconds_alone[script]] = run_as_nodes([partial(run_script, script)])
         slower = replace(script, train_seconds=scenario.slowdown * script.train_seconds)
-        with tempfile.TemporaryDirectory() as folder, gt.serve("127.0.0.1:0", folder, min_nodes=2) as server:
+        with tempfile.TemporaryDirectory() as folder, gt.serve("127.0.0.1:0", folder) as server:
             main = partial(run_script, script, server.invite_path)
             other = partial(
                 run_script, slower, server.invite_path, is_main=False, evaluates=scenario.evaluates_on_all_nodes
