@@ -209,7 +209,8 @@ def a_slow_link_is_no_failure(folder):
             assert "has failed" not in job.output("a") + job.output("b")
             job.signal("a", signal.SIGTERM)
         job.check_preempted("a")
-        assert [len(entry.members) for entry in job.entries("commit", "a")] == [2, 1]
+        # b may hear of a commit only after a has begun the next exchange, so a further round can precede the signal.
+        assert [len(entry.members) for entry in job.entries("commit", "a")] in ([2, 1], [2, 2, 1])
 
 
 def nobody_waits_for_the_period_of_a_node_that_was_dropped(folder):
