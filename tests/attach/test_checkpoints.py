@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 import geartrain as gt
 from geartrain.attach.checkpoints import loop_state
 from geartrain.attach.checkpoints import periodic as checkpoints
+from geartrain.attach.checkpoints.optimizer_state import load_optimizer_state
 from geartrain.attach.fixed_steps import FixedSteps
 from geartrain.checkpoint import retry, script_runs
 from geartrain.checkpoint.finished_runs import remove_listed_runs
@@ -159,6 +160,15 @@ def test_a_script_with_an_optimizer_wrapper_resumes_exactly(wrapper):
         train_wrapped(gt.attach, 2, strategy="ddp", checkpoint_dir="saved")
     resumed = train_wrapped(gt.attach, 0, strategy="ddp", checkpoint_dir="saved", resume=True)
     torch.testing.assert_close(resumed, train_wrapped(Unattached), rtol=0, atol=0)
+
+
+def test_an_older_checkpoint_with_only_the_base_of_a_wrapper_opens():
+    model = make_model()
+    saved, resumed = BorrowsGroups(model.parameters()), BorrowsGroups(model.parameters())
+    del saved.base.state["whole model"]
+    saved.train_on(lambda: mse_loss(model(INPUTS), TARGETS))
+    load_optimizer_state(resumed, saved.base.state_dict())
+    torch.testing.assert_close(resumed.base.state_dict()["state"], saved.base.state_dict()["state"])
 
 
 def test_a_repeated_step_draws_the_same_noise():

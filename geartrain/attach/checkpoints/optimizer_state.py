@@ -32,6 +32,9 @@ def load_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Restore the result of `optimizer_state`."""
     named = _named_parameters(optimizer)
     parameters = list(named.values())
+    if "bases" not in saved and "param_groups" not in vars(optimizer) and (bases := base_optimizers(optimizer)):
+        _load_in_place(bases[0], saved)  # older checkpoints have only the base of a wrapper that borrows its groups
+        return
     if "bases" not in saved:
         state = {}
         for key, values in saved["state"].items():  # a key that is no index holds state of the whole optimizer
