@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
@@ -22,7 +21,6 @@ from torch.utils.data.sampler import RandomSampler, SequentialSampler, WeightedR
 from geartrain.attach.data.position import reseed
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import require_attributes, require_names
-from geartrain.common.torch_compat import tree_map
 from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.rng import fork_rng
 
@@ -34,7 +32,6 @@ SampleOrder = list[Tensor]
 """The states of PyTorch's global CPU generator and of the loader's own, which decide the order of an epoch."""
 
 _TORCH_SAMPLER_MODULES = ("torch.", "builtins", "accelerate.", "transformers.")  # they draw only with PyTorch
-_CHECKED_VALUES = 8  # of each array in a stream's sample
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -315,9 +312,11 @@ class BatchSource:
     def _read_batches(self, *, starts_workers: bool) -> Iterator[Sequence[Any]]:
         generator = self.loader.generator
         if self.is_stream:
-            yield from self._new_loader(
-                batch_size=self.batch_size, drop_last=self.loader.drop_last, collate_fn=list, generator=generator
-            )
+            from geartrain.attach.data.samples import sample_transport
+
+            pack, unpack = sample_transport(self.loader)
+            options = {"batch_size": self.batch_size, "drop_last": self.loader.drop_last, "generator": generator}
+            yield from map(unpack, self._new_loader(collate_fn=pack, **options))
             return
         # A DataLoader draws its workers' seed before its sampler starts. Doing so too keeps the script's order.
         if starts_workers:
@@ -379,7 +378,9 @@ class BatchSource:
         batch = step.batches[0]
         ends = [len(batch), batch[0], batch[-1]]
         if type(batch[0]) is not int:
-            ends = tree_map(_summary, ends)
+            from geartrain.attach.data.samples import summarize_samples
+
+            ends = summarize_samples(ends)
         return zlib.crc32(repr([*ends, *step.moved]).encode())
 
 
@@ -406,13 +407,3 @@ def _start_salted_worker(start: Callable[[int], None] | None, collate_fn: Any, s
 def order_checksum(order: SampleOrder) -> int:
     """Return 32 bits that depend on all generators of `order`."""
     return zlib.crc32(torch.cat(order).cpu().numpy().tobytes())
-
-
-def _summary(value: Any) -> Any:
-    if isinstance(value, Tensor | np.ndarray | np.generic):
-        return [_summary(item) for item in value.reshape(-1)[:_CHECKED_VALUES].tolist()]
-    if isinstance(value, float):
-        return value > 0  # any digit could be rounded differently
-    if isinstance(value, int | str | bytes):
-        return value
-    return None

@@ -15,7 +15,7 @@ from geartrain.attach.division.collectives import CollectiveWatch, Communication
 from geartrain.attach.division.trial_step import TrialStep
 from geartrain.attach.progress import Progress, StepWork
 from geartrain.attach.verification.loop_data import LoopData
-from geartrain.attach.verification.seeded_data import collate, load_samples, load_seeded
+from geartrain.attach.verification.seeded_data import collate, load_seeded, reading_samples
 from geartrain.common.sharing import Sharing
 from geartrain.core.task.verification.rehearsal import CONSTANTS
 from geartrain.core.task.verification.split import Trial
@@ -115,7 +115,8 @@ class Tester:
             return None
         start = ctx.rank * len(rows) // ctx.num_workers  # so that the testers have different samples and parts
         seed = self._progress.step
-        [samples] = load_samples(data.source, [(rows[start:] + rows[:start])[: self._size]], seed)
+        with reading_samples(data.source, [[(rows[start:] + rows[:start])[: self._size]]], seed) as steps:
+            [samples] = next(steps)
         test = BatchTest()
         conditions = list(CONSTANTS)[(ctx.rank - 1 + self.num_tested) % len(CONSTANTS)]
         trials = test.run(Trial(batches=[samples], conditions=conditions), known)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -12,6 +12,8 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from geartrain.attach.data.batch_source import BatchSource
+from geartrain.attach.data.samples import copy_samples, sample_transport
+from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
 from geartrain.core.task.own_generators import find_generators, fork_generators, seed_generators
 from geartrain.core.task.rng import fork_rng, seed_rng
 from geartrain.core.task.verification.constant_draws import constant_draws
@@ -23,14 +25,33 @@ Batches = Sequence[Sequence[Any]]
 
 def load_seeded(source: BatchSource, batches: Batches, seed: int) -> list[Any]:
     """Return the collated batches. Whatever they draw depends only on `seed`."""
+    return load_repeatedly(source, batches, seed, 1)[0]
+
+
+def load_repeatedly(source: BatchSource, batches: Batches, seed: int, count: int) -> list[list[Any]]:
+    """Return `count` results of `load_seeded`, which a loader with worker processes loads at the same time."""
     if source.is_stream:
-        return collate(source, batches, seed, has_constant_noise=False)
-    return _load(source, batches, source.loader.collate_fn, seed)
+        return [collate(source, batches, seed, has_constant_noise=False) for _ in range(count)]
+    with ExitStack() as stack:
+        takes = [stack.enter_context(_loading(source, batches, source.loader.collate_fn, seed)) for _ in range(count)]
+        return [take(len(batches)) for take in takes]
 
 
-def load_samples(source: BatchSource, batches: Batches, seed: int) -> Batches:
-    """Return the samples before collation, so that a whole and its parts have the same augmentations."""
-    return batches if source.is_stream else _load(source, batches, list, seed)
+@contextmanager
+def reading_samples(
+    source: BatchSource, steps: Iterable[Batches], seed: int, *, max_workers: int = 1
+) -> Iterator[Iterator[Batches]]:
+    """Give each step's samples before collation, so that a whole and its parts have the same augmentations.
+
+    A loader with worker processes begins at once, and stays ahead.
+    """
+    if source.is_stream:
+        yield iter(steps)
+        return
+    steps, ahead = itertools.tee(steps)
+    pack, unpack = sample_transport(source.loader)
+    with _loading(source, itertools.chain.from_iterable(ahead), pack, seed, max_workers) as take:
+        yield ([unpack(each) for each in take(len(step))] for step in steps)
 
 
 def collate(
@@ -39,7 +60,7 @@ def collate(
     """Collate copies of the samples, since many collators change theirs."""
     batches = []
     own = find_generators([source.loader.collate_fn])
-    for batch in copy.deepcopy(samples):
+    for batch in copy_samples(samples):
         with fork_rng(seed), fork_generators(own, seed), ExitStack() as stack:
             if has_constant_noise:
                 stack.enter_context(constant_draws(own, constant))
@@ -48,22 +69,40 @@ def collate(
     return batches
 
 
-def _load(source: BatchSource, batches: Batches, collate_fn: Callable[[Any], Any], seed: int) -> list[Any]:
+@contextmanager
+def _loading(
+    source: BatchSource,
+    batches: Iterable[Sequence[Any]],
+    collate_fn: Callable[[Any], Any],
+    seed: int,
+    max_workers: int = 1,
+) -> Iterator[Callable[[int], list[Any]]]:
+    """Give a function that returns so many of the next batches. Only one worker draws the same on every node."""
     loader = source.loader
     # A dataset that expects worker processes may open a file on first use, which later ones must not inherit.
-    has_worker = loader.num_workers > 0
+    num_workers = min(loader.num_workers, max_workers)
     own_loader = DataLoader(
         source.dataset,
-        batch_sampler=[list(batch) for batch in batches],
+        batch_sampler=map(list, batches),
         collate_fn=collate_fn,
-        num_workers=int(has_worker),
+        num_workers=num_workers,
+        persistent_workers=num_workers > 0,  # so that they can be stopped early
         worker_init_fn=partial(_start_worker, loader.worker_init_fn, collate_fn, seed),
         timeout=loader.timeout,
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator().manual_seed(seed),
     )
-    with fork_rng(seed), fork_generators(find_generators([source.dataset, collate_fn]), seed):
-        return list(own_loader)
+    generators = find_generators([source.dataset, collate_fn])
+
+    def take(count: int) -> list[Any]:
+        with fork_rng(seed), fork_generators(generators, seed):
+            return list(itertools.islice(loaded, count))
+
+    try:
+        loaded = iter(own_loader)
+        yield take
+    finally:
+        stop_persistent_workers(own_loader)
 
 
 def _start_worker(worker_init_fn: Callable[[int], None] | None, collate_fn: Any, seed: int, worker: int) -> None:

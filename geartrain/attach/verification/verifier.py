@@ -18,7 +18,7 @@ import logging
 import math
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
@@ -33,7 +33,7 @@ from geartrain.attach.progress import OpenStep, Progress, StepWork
 from geartrain.attach.verification.attached_state import LeftStates
 from geartrain.attach.verification.extra_step import ExtraStep
 from geartrain.attach.verification.loop_data import LoopData
-from geartrain.attach.verification.seeded_data import Batches, collate, load_samples, load_seeded
+from geartrain.attach.verification.seeded_data import Batches, collate, load_repeatedly, load_seeded, reading_samples
 from geartrain.attach.wrappers.detection import is_sharded
 from geartrain.common.sharing import (
     FAILS_ON_ODD_PARTS,
@@ -67,6 +67,7 @@ logger = logging.getLogger(__name__)
 
 _WEIGHT = "weight "  # begins the name of one among the tensors of a plan
 _MIN_TRIAL_SAMPLES = 4
+_FIRST_TEST_WORKERS = 3  # each loads two batches ahead, and the test usually needs six
 _LIBRARY_BATCHES = 2  # of a trial. A library can take any number, and two show how it combines them
 
 _Item = TypeVar("_Item")
@@ -177,7 +178,9 @@ class Verifier(LoopObserver):
             tries_odd_parts=plan.coupled_loss is None and not job.fails_on_odd_parts,
             num_batches=1 if job.is_split_tested else NUM_TESTED_BATCHES,
         )
-        found = yield from self._test.first_test(self._trial_samples(data, step) for step in data.source.first_steps())
+        rows = map(self._trial_rows, data.source.first_steps())
+        with reading_samples(data.source, rows, self._seed, max_workers=_FIRST_TEST_WORKERS) as steps:
+            found = yield from self._test.first_test(steps)
         if found.division is not Division.NOTHING and len(self._left_states.states) == 2:
             found = found.narrow((yield from self._compare_left_states()))
         if found.division is not Division.NOTHING:
@@ -234,12 +237,11 @@ class Verifier(LoopObserver):
             return found
         return with_all_passes(found, "the optimizer's options", "compute them from the job's step instead")
 
-    def _trial_samples(self, data: LoopData[Any], batches: Batches, size: int | None = None) -> Batches:
-        assert data.source is not None, "trials come from a loader"
+    def _trial_rows(self, batches: Batches, size: int | None = None) -> Batches:
         plan = self._progress.plan
         limits = [max(2, limit) for limit in (plan.max_microbatch, size) if limit is not None]
         batches = batches[:_LIBRARY_BATCHES] if plan.is_under_library else batches
-        return load_samples(data.source, [batch[: min(limits, default=None)] for batch in batches], self._seed)
+        return [batch[: min(limits, default=None)] for batch in batches]
 
     def _run_trial(self, data: LoopData[_Item], trial: Trial) -> Generator[_Item, None, StepOutcome]:
         assert data.source is not None, "trials come from a loader"
@@ -384,7 +386,7 @@ class Verifier(LoopObserver):
         microbatches = _at_positions(batches, positions)
         loads: list[list[Any]] = [[], []]
         if data.source is not None:
-            loads = [load_seeded(data.source, [each.samples for each in microbatches], seed) for _ in loads]
+            loads = load_repeatedly(data.source, [each.samples for each in microbatches], seed, len(loads))
         plan, audit.tensors = plan_audit(loads[0], loads[1], self._dispatcher.parameters)
         if self._must_send_weights():
             audit.tensors |= {
@@ -423,11 +425,12 @@ class Verifier(LoopObserver):
         if audit is None or audit.plan is None or self._node.is_main:
             return
         plan, audit.plan = audit.plan, None
-        with self._main_weights(audit.tensors or {}):
-            report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
-        if report.fault is None and self._repeats_split_test():
-            size = max(_MIN_TRIAL_SAMPLES, len(plan["microbatches"][0]["samples"]))
-            report = replace(report, finding=(yield from self._repeat_split_test(data, work.batches, size)))
+        with self._reading_for_split_test(plan, work, data) as steps:
+            with self._main_weights(audit.tensors or {}):
+                report = yield from self._repeat_main_share(plan, audit.tensors or {}, data.batches(work), data)
+            samples = next(steps, None) if report.fault is None else None
+        if samples is not None:
+            report = replace(report, finding=(yield from self._repeat_split_test(data, samples)))
         audit.report = replace(report, usual_norm=self._test.usual_norm, usual_loss=self._test.usual_loss)
         if data.source is None:  # the loop reads its rows from the job, and not from its item
             data.item(audit.share, data.batches(work), list(work.microbatches), [])
@@ -500,12 +503,17 @@ class Verifier(LoopObserver):
         member = None if self._node.record is None else self._node.record.member(self._node.id)
         return member is not None and member.timed_steps > 0 and not member.is_verified
 
-    def _repeat_split_test(
-        self, data: LoopData[_Item], batches: Batches, size: int
-    ) -> Generator[_Item, None, Sharing | None]:
-        if min(map(len, batches)) < 2:
-            return None
-        whole = Trial(batches=self._trial_samples(data, batches, size))
+    def _reading_for_split_test(
+        self, plan: dict[str, Any], work: StepWork, data: LoopData[Any]
+    ) -> AbstractContextManager[Iterator[Batches]]:
+        """Give the samples of the open step if this node repeats the split test. The job waits for them."""
+        if data.source is None or not self._repeats_split_test() or min(map(len, work.batches)) < 2:
+            return nullcontext(iter(()))
+        size = max(_MIN_TRIAL_SAMPLES, len(plan["microbatches"][0]["samples"]))
+        return reading_samples(data.source, [self._trial_rows(work.batches, size)], self._seed)
+
+    def _repeat_split_test(self, data: LoopData[_Item], samples: Batches) -> Generator[_Item, None, Sharing]:
+        whole = Trial(batches=samples)
         divide = self._test.divide_in_several_ways if self._has_lost_verdict else self._test.divide
         test = divide(whole, (yield from self._run_trial(data, whole)))
         try:
