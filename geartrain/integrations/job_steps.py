@@ -47,11 +47,11 @@ class JobSteps:
         ctx = init()
         assert ctx.elastic is not None, "the script has joined a job"
         self._on_step = on_step
-        self._local_data = local_data
+        self.has_local_data = local_data
         self._coupled_loss = coupled_loss
         self._loader: ShardedLoader | None = None
         self._own_loader = loader
-        self._is_passing_through = False
+        self.is_passing_through = False
         self.source = BatchSource(loader, 1)
         self.source.exhausts_sampler = not counts_batches or self.source.loader.num_workers > 0  # they read ahead
         self.dataset = self.source.dataset
@@ -99,7 +99,7 @@ class JobSteps:
             split=self._split,
             max_share=self._max_share,
             max_microbatch=self._max_microbatch,
-            local=self._local_data,
+            local=self.has_local_data,
             coupled_loss=self._coupled_loss,
             is_under_library=True,
         )
@@ -113,18 +113,18 @@ class JobSteps:
         return iter(()) if self._loader is None else self._loader.lost_shares()
 
     def pass_through(self) -> None:
-        """Yield the library's own batches after all, because the main node trains alone. Call before `connect`."""
-        self._is_passing_through = True
+        """Yield the library's own batches after all, because the main node trains alone. Call between epochs."""
+        self.is_passing_through = True
 
     def __len__(self) -> int:
-        if self._is_passing_through:
+        if self.is_passing_through:
             return len(self._own_loader)
-        if self._local_data or self.source.num_batches is None:
+        if self.has_local_data or self.source.num_batches is None:
             raise TypeError("the length of an epoch is not known")
         return math.ceil(self.source.num_batches / self.source.batches_per_step)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._own_loader) if self._is_passing_through else self._steps()
+        return iter(self._own_loader) if self.is_passing_through else self._steps()
 
     def _steps(self) -> Iterator[Any]:
         if self._loader is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -18,8 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
-from geartrain.attach.alone import continue_alone
-from geartrain.attach.elastic.main_script import LoopEvaluation
+from geartrain.attach.alone import continue_alone, release_other_machines, say_why_alone
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.pool_script import is_left_alone
@@ -30,6 +28,7 @@ from geartrain.common.written_files import remove_written_files
 from geartrain.core.strategy import Strategy
 from geartrain.integrations.job_steps import JobSteps
 from geartrain.integrations.lightning_batch_hooks import BatchHooks
+from geartrain.integrations.lightning_counters import BatchCounters, StepsAsLoader
 from geartrain.integrations.lightning_fabric import GeartrainFabricStrategy
 from geartrain.integrations.lightning_logs import JobLogs
 from geartrain.integrations.lightning_mps import MpsCapableStrategy
@@ -39,6 +38,7 @@ from geartrain.integrations.loop_adapter import (
     TrainingLoopAdapter,
     is_helper_node,
 )
+from geartrain.pool.environment import may_train_alone
 
 __all__ = ["GeartrainFabricStrategy", "GeartrainStrategy"]
 
@@ -52,6 +52,7 @@ _PRIVATE_ATTRIBUTES = (
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._build_kwargs",
     "fit_loop.epoch_loop._results",
+    "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn",
 )
 """What an elastic job uses of the `Trainer`. Setting one that a release lacks would have no effect."""
 
@@ -66,7 +67,6 @@ class GeartrainStrategy(MpsCapableStrategy):
     With `GEARTRAIN_JOIN`, it is one node of an elastic job, and takes a share of each step's samples. The main node
     defines the global batch, including accumulation, and the length. It alone validates, logs, saves, resumes and stops
     early. The other nodes' batch sizes limit their micro-batches.
-    Lightning counts one batch per step, and `training_step` is called for each micro-batch.
 
     Args:
         strategy: See `geartrain.attach`.
@@ -105,6 +105,7 @@ class GeartrainStrategy(MpsCapableStrategy):
         self._loaded_step: LoadedStep | None = None
         self._microbatch_index = 0
         self._logs: JobLogs | None = None
+        self._counters: BatchCounters | None = None
         self._batch_hooks: BatchHooks | None = None
         self._accumulation = 1
         self._is_helper = False  # known once the processes have started
@@ -133,7 +134,7 @@ class GeartrainStrategy(MpsCapableStrategy):
         job = self._loop.attach_strategy(
             self.lightning_module,
             self.optimizers,
-            num_microbatches=trainer.accumulate_grad_batches,
+            num_microbatches=trainer.accumulate_grad_batches if self._job_steps is None else 1,
             last_backward=lambda: not self._sync_control.accumulating,
             schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
             max_grad_norm=trainer.gradient_clip_val or None,
@@ -158,10 +159,10 @@ class GeartrainStrategy(MpsCapableStrategy):
         unread_losses = [closure()]
         if self.lightning_module.automatic_optimization:
             while (step := self._repeat_void_step()) is not None:
-                self.backward(self._microbatch_loss(step.batches[0], step.index), optimizer)
+                self.backward(self._microbatch_loss(step.batches[0]), optimizer)
             self._log_step()
-            if self._batch_hooks is not None and self._loaded_step is not None:
-                self._batch_hooks.run(self._loaded_step.index, self._loaded_step.accumulated_fraction)
+            if self._batch_hooks is not None:
+                self._batch_hooks.run()
 
         def get_loss() -> Any:
             # The first call stands for the run above. A strategy may call again to recompute the gradients.
@@ -189,9 +190,9 @@ class GeartrainStrategy(MpsCapableStrategy):
         if trainer.state.fn == "fit" and script_node() is not None:
             self.check_can_share(trainer)
             self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
-            self._accumulation = trainer.accumulate_grad_batches
             if self._is_helper:
                 self._follow_main_node()
+            self._accumulation = trainer.accumulate_grad_batches
 
     @property
     def is_global_zero(self) -> bool:
@@ -222,7 +223,8 @@ class GeartrainStrategy(MpsCapableStrategy):
     def _length_settings(self) -> list[tuple[object, str]]:
         trainer = self.lightning_module.trainer
         fit_loop = trainer.fit_loop
-        return [(fit_loop, "max_epochs"), (fit_loop.epoch_loop, "max_steps"), (trainer, "limit_train_batches")]
+        of_trainer = [(trainer, "limit_train_batches"), (trainer, "accumulate_grad_batches")]
+        return [(fit_loop, "max_epochs"), (fit_loop.epoch_loop, "max_steps"), *of_trainer]
 
     def _set_while_training(self, owner: object, name: str, value: Any) -> None:
         self._restore.callback(setattr, owner, name, getattr(owner, name))
@@ -239,14 +241,16 @@ class GeartrainStrategy(MpsCapableStrategy):
             if self.world_size > 1:
                 raise
             continue_alone(error)
+        self._use_own_loader()
+        return dataloader
+
+    def _use_own_loader(self) -> None:
         if self._job_steps is not None:
             self._job_steps.pass_through()
         self._restore.close()
-        self._set_while_training(trainer._accelerator_connector, "use_distributed_sampler", False)
-        return dataloader
+        self._set_while_training(self.lightning_module.trainer._accelerator_connector, "use_distributed_sampler", False)
 
-    def _replace_loader(self, dataloader: object) -> JobSteps:
-        trainer = self.lightning_module.trainer
+    def _replace_loader(self, dataloader: object) -> StepsAsLoader:
         if self._job_steps is not None:
             raise StrategyError(
                 "an elastic job divides one training loader, but this trainer has several.\n  combine the datasets"
@@ -261,35 +265,50 @@ class GeartrainStrategy(MpsCapableStrategy):
         )
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
-        # Lightning gets one item per step. Until now, the script may have divided the length of its own loader by this.
-        self._set_while_training(trainer, "accumulate_grad_batches", 1)
-        for name in ("limit_train_batches", "val_check_interval"):  # an integer counts batches
-            if isinstance(getattr(trainer, name), int) and not self._is_helper:
-                self._set_while_training(trainer, name, math.ceil(getattr(trainer, name) / self._accumulation))
-        return job_steps
+        return StepsAsLoader(job_steps, dataloader, self._accumulation, self._end_job_if_accumulation_changed)
+
+    def _end_job_if_accumulation_changed(self) -> None:
+        """A job keeps its batch size. Weight averaging also changes the count, for its pass that updates batch norm."""
+        job = self._loop.job
+        if job is None or not self._has_accumulation_changed:
+            return
+        error = StrategyError("a callback has changed accumulate_grad_batches, and a job's batch size is fixed")
+        if self.world_size > 1 or not may_train_alone():
+            raise error
+        say_why_alone(error, job.step)
+        self._finish()
+        release_other_machines()
+        self._use_own_loader()
+
+    @property
+    def _has_accumulation_changed(self) -> bool:
+        return not self._is_helper and self.lightning_module.trainer.accumulate_grad_batches != self._accumulation
 
     def _connect(self, job: AttachedJob, job_steps: JobSteps) -> None:
         fit_loop = self.lightning_module.trainer.fit_loop
         epoch_loop = fit_loop.epoch_loop
+        trainer = self.lightning_module.trainer
+        counters = BatchCounters(trainer, job_steps, self._accumulation)
+        self._set_while_training(self, "_counters", counters)
+        self._set_while_training(trainer, "val_check_batch", trainer.val_check_batch)
+        # Lightning clears the gradients only for the first batch of a step.
+        optimization = epoch_loop.automatic_optimization
+        make = optimization._make_zero_grad_fn
+        self._set_while_training(optimization, "_make_zero_grad_fn", lambda _, each: make(counters.first, each))
         job_steps.connect(job, on_job_end=self._stop)
         # A node that joins gets `global_step` from these.
-        job.register(
-            state=[epoch_loop.automatic_optimization.optim_progress, epoch_loop.manual_optimization.optim_step_progress]
-        )
-        fit_loop._data_fetcher.prefetch_batches = 0  # the next share is not known before this step has ended
+        job.register(state=[optimization.optim_progress, epoch_loop.manual_optimization.optim_step_progress])
+        if hasattr(fit_loop._data_fetcher, "prefetch_batches"):  # the next share is not known before this step ends
+            self._set_while_training(fit_loop._data_fetcher, "prefetch_batches", 0)
         iter(fit_loop._data_fetcher)
-        trainer = self.lightning_module.trainer
         if self._accumulation > 1:
             self._set_while_training(self, "_batch_hooks", BatchHooks(trainer, call, self._accumulation))
         if job.elastic is None:  # the main node trains alone
             return
         for owner, name in self._length_settings():
             job.elastic.share_setting(name, getattr(owner, name))
-        if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
-            is_per_epoch = trainer.check_val_every_n_epoch is not None
-            job.elastic.set_evaluation(
-                LoopEvaluation(every_steps=trainer.val_check_batch, restarts_each_epoch=is_per_epoch)
-            )
+        if counters.evaluation is not None:
+            job.elastic.set_evaluation(counters.evaluation)
         assert job.ctx.elastic is not None, "the job has other nodes"
         logs = JobLogs(
             job.elastic.metrics,
@@ -315,21 +334,16 @@ class GeartrainStrategy(MpsCapableStrategy):
 
     def _begin_loaded_step(self, step: LoadedStep) -> Any:
         """Move Lightning's counters to the job's position, and return the first micro-batch."""
-        assert self._loop.job is not None, "the steps come from it"
+        assert self._loop.job is not None and self._counters is not None, "the steps come from the job"
+        if self._has_accumulation_changed:
+            raise StrategyError("accumulate_grad_batches has changed within an epoch.\n  change it between epochs")
         self._loaded_step = step
         self._microbatch_index = 0
         for owner, name in self._length_settings():  # a restarted main node may train for longer
             setattr(owner, name, self._loop.job.driver.provider.follow_setting(name, getattr(owner, name)))
-        fit_loop = self.lightning_module.trainer.fit_loop
-        skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
-        batches = fit_loop.epoch_loop.batch_progress
-        for name in ("ready", "started", "processed", "completed"):
-            for counter in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
-                setattr(counter, name, getattr(counter, name) + skipped_epochs)
-            setattr(batches.current, name, step.index)
-            setattr(batches.total, name, self._loop.job.step)
-        fit_loop.epoch_loop._batches_that_stepped = self._loop.job.step
-        fit_loop._data_fetcher.fetched = step.index
+        self._counters.begin_step(step, self._loop.job.step)
+        if self._batch_hooks is not None:
+            self._batch_hooks.begin_step(self._counters.first)
         return step.batches[0]
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -376,28 +390,22 @@ class GeartrainStrategy(MpsCapableStrategy):
             if self._logs is not None:
                 self._logs.send(output)
         if (whole := self._repeat_void_step()) is not None:
-            return self._run_training_step(whole.batches[0], whole.index)
+            return self._run_training_step(whole.batches[0])
         if not self.lightning_module.automatic_optimization:
             self._log_step()
         return output
 
     def _module_training_step(self, *args: Any, **options: Any) -> Any:
-        """The script's loss may depend on its accumulation."""
-        if self._job_steps is None:
-            return super().training_step(*args, **options)
-        trainer = self.lightning_module.trainer
-        hidden = trainer.accumulate_grad_batches
-        trainer.accumulate_grad_batches = self._accumulation
-        try:
-            return super().training_step(*args, **options)
-        finally:
-            trainer.accumulate_grad_batches = hidden
+        """Lightning has given it the index of the step's last batch, if it takes one."""
+        if self._counters is not None and self._loaded_step is not None and len(args) > 1:
+            args = (args[0], self._counters.index_of(self._loaded_step, self._microbatch_index), *args[2:])
+        return super().training_step(*args, **options)
 
     def _make_up_lost_shares(self, step: LoadedStep) -> None:
         assert self._job_steps is not None, "they have given the step"
         for lost in self._job_steps.lost_shares():
             self._loaded_step = lost
-            loss = self._microbatch_loss(lost.batches[0], lost.index)
+            loss = self._microbatch_loss(lost.batches[0])
             if self.lightning_module.automatic_optimization and loss is not None:
                 self.backward(loss, self.optimizers[0])
             self._loaded_step = step
@@ -437,8 +445,8 @@ class GeartrainStrategy(MpsCapableStrategy):
         mean_loss: Any = 0
         for index, batch in enumerate(step.batches):
             self._microbatch_index = index
-            loss = first_loss if index == 0 else self._microbatch_loss(batch, step.index)
-            loss = loss * step.factors[index] / len(step.batches)
+            loss = first_loss if index == 0 else self._microbatch_loss(batch)
+            loss = loss * (self._accumulation * step.factors[index]) / len(step.batches)
             mean_loss = mean_loss + loss.detach()
             is_last = index == len(step.batches) - 1
             if is_last:
@@ -447,16 +455,18 @@ class GeartrainStrategy(MpsCapableStrategy):
                 # Lightning divides by the full accumulation, even in the shorter last step of an epoch.
                 super().backward(loss * step.accumulated_fraction, *args, **options)
 
-    def _microbatch_loss(self, batch: Any, batch_index: int) -> Any:
-        output = self._run_training_step(batch, batch_index)
-        return output["loss"] if isinstance(output, Mapping) else output
+    def _microbatch_loss(self, batch: Any) -> Any:
+        """Return it as Lightning passes it to `backward`."""
+        output = self._run_training_step(batch)
+        loss = output["loss"] if isinstance(output, Mapping) else output
+        return None if loss is None else loss / self._accumulation
 
-    def _run_training_step(self, batch: Any, batch_index: int) -> Any:
+    def _run_training_step(self, batch: Any) -> Any:
         module = self.lightning_module
         trainer = module.trainer
         batch = self.precision_plugin.convert_input(batch)
         batch = self.batch_to_device(module._on_before_batch_transfer(batch))
-        arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, batch_index)
+        arguments = trainer.fit_loop.epoch_loop._build_kwargs({}, batch, trainer.fit_loop.batch_idx)
         return call._call_strategy_hook(trainer, "training_step", *arguments.values())
 
     def on_exception(self, exception: BaseException) -> None:

@@ -387,7 +387,7 @@ class GeartrainTrainer(Trainer):
         for name in _SCHEDULE_ARGUMENTS:
             job.elastic.share_setting(name, getattr(self.args, name))
         if self.args.eval_strategy == "steps":
-            job.elastic.set_evaluation(LoopEvaluation(every_steps=self.state.eval_steps, restarts_each_epoch=False))
+            job.elastic.set_evaluation(LoopEvaluation(interval=self.state.eval_steps, restarts_each_epoch=False))
 
     def _follow_main_node(self) -> None:
         node = script_node()

@@ -486,7 +486,7 @@ def with_trainer(node, is_due=lambda step: None, **options):
     return flat_weights(trainer.model)
 
 
-def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loaders=1, **options):
+def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loaders=1, schedule=None, **options):
     import lightning
 
     from geartrain.integrations.unchanged.lightning import fit_with_lightning
@@ -518,7 +518,8 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
         accelerator="cpu",
         devices=num_workers(),
         max_epochs=3,
-        accumulate_grad_batches=accumulation,
+        accumulate_grad_batches=1 if schedule else accumulation,
+        callbacks=[lightning.pytorch.callbacks.GradientAccumulationScheduler(schedule)] if schedule else [],
         logger=False,
         enable_progress_bar=False,
         **options,
@@ -531,7 +532,7 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
         trainer.fit(module, data)
     else:
         fit_with_lightning(lightning.Trainer.fit, trainer, module, data)
-    assert trainer.global_step == 12
+    assert schedule or trainer.global_step == 12
     return flat_weights(module)
 
 
@@ -556,6 +557,19 @@ def test_a_library_repeats_the_step(train, options, job_server, workdir, tmp_pat
     weights, line, other = run_main(script, job_server, tmp_path)
     assert other.rows and f"from step {FAILING_STEP + 1} on" in line
     torch.testing.assert_close(weights, train(None, **options))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_lightning_goes_on_alone_once_its_accumulation_changes(job_server, workdir, tmp_path):
+    pytest.importorskip("lightning")
+
+    def script(node):
+        os.environ["GEARTRAIN_STRATEGY"] = "ddp"
+        return with_lightning(node, schedule={2: 3})
+
+    weights, line, other = run_main(script, job_server, tmp_path)
+    assert other.rows and "from step 17 on, because a callback has changed accumulate_grad_batches" in line
+    torch.testing.assert_close(weights, with_lightning(None, schedule={2: 3}))
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -72,6 +72,7 @@ class BatchSource:
     def __init__(self, loader: Any, batches_per_step: int) -> None:
         self.batches_per_step = batches_per_step
         self.exhausts_sampler = True
+        self._max_batches: int | None = None
         if type(loader).__module__.startswith("accelerate."):
             require_attributes(loader, ["base_dataloader", "begin", "end", "gradient_state"])
             require_names("accelerate.data_loader", ["BatchSamplerShard", "IterableDatasetShard"])
@@ -187,17 +188,19 @@ class BatchSource:
         self._batch_sampler.batch_size = batch_size
         self.batch_size = batch_size
 
+    def limit_epochs(self, num_batches: int) -> None:
+        """End each epoch after so many batches, if it has more."""
+        if self.num_batches is None or num_batches < self.num_batches:
+            self._max_batches = num_batches
+
     @property
     def num_batches(self) -> int | None:
         """The batches of an epoch, if that is known."""
         try:
-            if not self.is_stream:
-                return len(self._batch_sampler)
-            if self.loader.drop_last:
-                return len(self.dataset) // self.batch_size
-            return math.ceil(len(self.dataset) / self.batch_size)
+            count = len(self.dataset) / self.batch_size if self.is_stream else len(self._batch_sampler)
         except TypeError:
             return None
+        return self._max_batches or (math.floor(count) if self.loader.drop_last else math.ceil(count))
 
     @property
     def prefetch_batches(self) -> int:
@@ -256,7 +259,8 @@ class BatchSource:
         for owner in (self.dataset, self._batch_sampler, self._sampler):
             if hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
-        batches = self._read_batches(starts_workers=is_first or not self.loader.persistent_workers)
+        starts_workers = is_first or not self.loader.persistent_workers
+        batches = itertools.islice(self._read_batches(starts_workers=starts_workers), self._max_batches)
         state = self.current_order()
         if order is not None:  # that of an older checkpoint has only PyTorch's generators
             state = [*order, *state[len(order) : self._num_seeding_generators]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 import zlib
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any
 
 import torch
@@ -19,12 +19,25 @@ _EVALUATION_KEY = "evaluation"
 _STOP = "stop"
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class LoopEvaluation:
-    """When a library evaluates within an epoch, after which it may stop early."""
+    """When a library evaluates within an epoch, after which it may stop early.
 
-    every_steps: int
+    Attributes:
+        interval: In the library's batches, of which a step has `accumulation`, and an epoch `epoch_batches`.
+    """
+
+    interval: int
     restarts_each_epoch: bool
+    accumulation: int = 1
+    epoch_batches: int | None = None
+
+    def is_due(self, step: int, epoch: int, index: int) -> bool:
+        """Return whether the library may evaluate at this position, before the update of the next step."""
+        count = index * self.accumulation
+        if not self.restarts_each_epoch:
+            count = step * self.accumulation if self.epoch_batches is None else epoch * self.epoch_batches + count
+        return -count % self.interval < self.accumulation
 
 
 class MainScript:
@@ -53,7 +66,7 @@ class MainScript:
 
     def set_evaluation(self, evaluation: LoopEvaluation) -> None:
         """Let the nodes meet after each such evaluation."""
-        self.share_setting(_EVALUATION_KEY, [evaluation.every_steps, evaluation.restarts_each_epoch])
+        self.share_setting(_EVALUATION_KEY, list(astuple(evaluation)))
 
     def meet(self, *, is_stopping: bool) -> None:
         """After an epoch or an evaluation, learn whether the main node's script goes on, and in which order.
@@ -86,8 +99,7 @@ class MainScript:
         evaluation = self.follow_setting(_EVALUATION_KEY, self.settings.get(_EVALUATION_KEY))
         if evaluation is None or step == position.ordered_step:
             return False
-        every_steps, restarts_each_epoch = evaluation
-        return bool((position.index if restarts_each_epoch else step) % every_steps == 0)
+        return LoopEvaluation(*evaluation).is_due(step, position.epoch, position.index)
 
     def _decide(self, *, is_stopping: bool) -> str | list[str] | None:
         """Return `_STOP`, or the order of a new epoch unless the other nodes have guessed it."""

@@ -187,6 +187,8 @@ class Verifier(LoopObserver):
             found = yield from self._with_moving_state(found)
         if found.division is not Division.NOTHING:
             found = yield from self._with_counted_schedule(found)
+        if found.division is Division.PARTS and plan.is_under_library and not job.is_split_tested:
+            found = yield from self._with_batch_order(found)
         speed = None
         if found.division is not Division.NOTHING and self._whole is not None:
             warm = Trial(batches=self._whole.batches, conditions=Conditions.PLAIN)
@@ -236,6 +238,16 @@ class Verifier(LoopObserver):
         if all(len(set(options)) <= 1 for options in self._pass_options):
             return found
         return with_all_passes(found, "the optimizer's options", "compute them from the job's step instead")
+
+    def _with_batch_order(self, found: Sharing) -> Generator[Trial, StepOutcome, Sharing]:
+        """A library's pass may mix the samples of neighboring batches, but gets only one `batch_idx`."""
+        assert self._whole is not None, "a trial has had a gradient"
+        batches = self._whole.batches
+        if len(batches) == 1 or found.writes_in_each_pass:  # which keeps the batches apart
+            return found
+        if self._test.are_equal((yield Trial(batches=batches[::-1])), (yield Trial(batches=batches))):
+            return found
+        return found.narrow(Sharing(division=Division.WHOLE, reason="the loss depends on the position of its batch"))
 
     def _trial_rows(self, batches: Batches, size: int | None = None) -> Batches:
         plan = self._progress.plan

@@ -1,0 +1,123 @@
+"""Keeps Lightning's counters in batches, although an elastic job gives its loop one item for each step.
+
+A script's schedules read those counters. So each item stands for the last batch of its step, after which Lightning
+updates the model, and the step's other batches run within its backward pass.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from geartrain.attach.elastic.main_script import LoopEvaluation
+from geartrain.attach.sharded_loader import LoadedStep
+from geartrain.integrations.job_steps import JobSteps
+
+_LOADER_ATTRIBUTES = ("batch_size", "batch_sampler", "collate_fn", "drop_last", "num_workers", "sampler")
+
+
+class StepsAsLoader:
+    """What a script finds as `trainer.train_dataloader`: the job's steps, with the length and options of its loader.
+
+    Args:
+        before_epoch: Called before an epoch's first step. It may let `steps` pass the loader's batches through.
+    """
+
+    def __init__(self, steps: JobSteps, loader: Any, accumulation: int, before_epoch: Callable[[], None]) -> None:
+        self.dataset = steps.dataset
+        for name in _LOADER_ATTRIBUTES:
+            setattr(self, name, getattr(loader, name))
+        self._steps = steps
+        self._loader = loader
+        self._before_epoch = before_epoch
+        self._accumulation = accumulation
+        self._num_batches = steps.source.num_batches  # before any limit
+
+    def __len__(self) -> int:
+        if self._steps.is_passing_through:
+            return len(self._loader)
+        if self._steps.has_local_data or self._num_batches is None:
+            raise TypeError("the length of an epoch is not known")
+        return math.ceil(self._num_batches * self._accumulation / self._steps.source.batches_per_step)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._loader) if self._steps.is_passing_through else self._epoch()
+
+    def _epoch(self) -> Iterator[Any]:
+        self._before_epoch()  # Lightning may create the iterator before its hooks begin the epoch
+        yield from self._steps
+
+
+class BatchCounters:
+    """Create it once Lightning has counted the batches of an epoch.
+
+    Attributes:
+        first: The index of the running step's first batch.
+    """
+
+    def __init__(self, trainer: Any, steps: JobSteps, accumulation: int) -> None:
+        self._trainer = trainer
+        self._accumulation = accumulation
+        self._batches_per_step = steps.source.batches_per_step
+        self._epoch_batches = trainer.num_training_batches  # may be infinite
+        has_interval = trainer.enable_validation and isinstance(trainer.val_check_batch, int)
+        self._interval: int | None = trainer.val_check_batch if has_interval else None
+        self.first = 0
+        if math.isfinite(self._epoch_batches) and not steps.has_local_data:  # `limit_train_batches` may end a step
+            steps.source.limit_epochs(math.ceil(self._epoch_batches * self._batches_per_step / accumulation))
+
+    @property
+    def evaluation(self) -> LoopEvaluation | None:
+        if self._interval is None:
+            return None
+        return LoopEvaluation(
+            interval=self._interval,
+            restarts_each_epoch=self._trainer.check_val_every_n_epoch is not None,
+            accumulation=self._accumulation,
+            epoch_batches=self._epoch_batches if math.isfinite(self._epoch_batches) else None,
+        )
+
+    def begin_step(self, step: LoadedStep, num_steps: int) -> None:
+        """Move the counters to the batch before the last one of `step`, which follows `num_steps` others."""
+        self.first = max(step.index, 0) * self._accumulation
+        size = math.ceil(step.num_job_batches * self._accumulation / self._batches_per_step)
+        is_short = step.ends_epoch and step.accumulated_fraction < 1
+        start = step.index * self._accumulation
+        end = min(start + (size if is_short else self._accumulation), self._epoch_batches)
+        if math.isfinite(self._epoch_batches):
+            total = step.epoch * self._epoch_batches + end
+        else:
+            total = num_steps * self._accumulation + end - start
+
+        fit_loop = self._trainer.fit_loop
+        skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
+        batches = fit_loop.epoch_loop.batch_progress
+        for name in ("ready", "started", "processed", "completed"):
+            for counter in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+                setattr(counter, name, getattr(counter, name) + skipped_epochs)
+            setattr(batches.current, name, end - 1)
+            setattr(batches.total, name, total - 1)
+        fit_loop.epoch_loop._batches_that_stepped = num_steps
+        fit_loop._data_fetcher.fetched = end - 1
+        self._plan_validation(end, total)
+
+    def _plan_validation(self, end: int, total: int) -> None:
+        """Validate after this step if that is due before the next update, since it sees the same weights."""
+        trainer = self._trainer
+        if self._interval is None:
+            return
+        remaining = self._epoch_batches - end
+        if trainer.check_val_every_n_epoch is None:
+            count, next_size = total, min(self._accumulation, remaining or self._epoch_batches)
+        else:
+            count, next_size = end, min(self._accumulation, remaining or 1)
+        ends_last_epoch = not remaining and trainer.current_epoch + 1 == trainer.max_epochs
+        is_last = ends_last_epoch or trainer.global_step + 1 == trainer.max_steps
+        is_due = count > 0 and -count % self._interval < (1 if is_last else next_size)
+        trainer.val_check_batch = count if is_due else self._interval
+
+    def index_of(self, step: LoadedStep, microbatch_index: int) -> int:
+        """Return the index of the batch from which most samples of that micro-batch are."""
+        position = step.job_samples.batch_of(step.microbatches[microbatch_index].samples)
+        return self.first + min(position * self._accumulation // self._batches_per_step, self._accumulation - 1)
