@@ -294,7 +294,10 @@ def test_an_error_in_an_audit(job_server, tmp_path):
 
     def script(node):
         verifier = "geartrain.attach.verification.verifier"
-        with failing(f"{verifier}.load_seeded", lambda: node.index == 0), mock.patch(f"{verifier}.logger") as logger:
+        with (
+            failing(f"{verifier}.load_repeatedly", lambda: node.index == 0),
+            mock.patch(f"{verifier}.logger") as logger,
+        ):
             return loop(node), str(logger.warning.call_args_list)
 
     main, other = run_nodes(under_run(script), job_server, tmp_path, join_step=1, may_fail=True)

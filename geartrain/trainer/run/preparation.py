@@ -142,7 +142,7 @@ def prepare(
         task_label=_checkpoint_label(run),
         steps=options.steps,
         batch=run.batch,
-        sharing=sharing_of_run(run, options, strategy),
+        sharing=sharing_of_run(run, options, strategy, resolution.active_ranks),
         seed=options.seed,
         evaluate=options.evaluate,
         compile=options.compile,
@@ -173,12 +173,15 @@ def prepare(
     return PreparedRun(trainer, tuple(notes), resolution.choice, resolution.forecast)
 
 
-def sharing_of_run(run: BaseRun, options: RunOptions, strategy: Strategy) -> Sharing:
+def sharing_of_run(
+    run: BaseRun, options: RunOptions, strategy: Strategy, active_ranks: tuple[int, ...] | None = None
+) -> Sharing:
     """Return how the workers may divide a batch under `strategy`. The first call for a task may run the split test."""
     if run.task is None or options.join is not None:  # see `first_finding`
         return BY_SAMPLES
     device = select_device(options.device, run.workers) if run.engine == "real" else None
-    return find_sharing(current_launch(run.engine), run.training_task(), strategy, run.workers, run.batch, device)
+    workers = run.workers if active_ranks is None else len(active_ranks)
+    return find_sharing(current_launch(run.engine), run.training_task(), strategy, workers, run.batch, device)
 
 
 def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
