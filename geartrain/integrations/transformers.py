@@ -121,6 +121,7 @@ class GeartrainTrainer(Trainer):
         self._job_steps: JobSteps | None = None  # while it trains in an elastic job
         self._arguments: TrainerArguments | None = None  # likewise
         self._loaded_step: LoadedStep | None = None
+        self._helper: _HelperCallback | None = None
         self._job_losses: Sequence[float] | None = None  # while it trains in an elastic job
         self._num_logged_losses = 0
         self._logs: TrainerLogs | None = None  # while other nodes may help
@@ -194,7 +195,7 @@ class GeartrainTrainer(Trainer):
         job = self._loop.job or self._attach_strategy()
         if self._arguments is None:
             return super().get_batch_samples(epoch_iterator, num_batches, device)
-        step = next(epoch_iterator, None)
+        step = next(epoch_iterator if self._helper is None else self._helper.open_epoch(epoch_iterator), None)
         self._loaded_step = step
         self._move_to_step(job.step)
         if step is None:
@@ -397,7 +398,9 @@ class GeartrainTrainer(Trainer):
         self._set_while_training(
             self.args, max_steps=spec.steps or self.args.max_steps, eval_on_start=False, **schedule
         )
-        self.add_callback(_HelperCallback(self._loop))
+        helper = _HelperCallback(self._loop)
+        self._set_while_training(self, _helper=helper)
+        self.add_callback(helper)
         self._restore.callback(self.remove_callback, _HelperCallback)
         trainer_logger = logging.getLogger(Trainer.__module__)
         trainer_logger.addFilter(_is_not_about_empty_epoch)
@@ -562,6 +565,13 @@ class _HelperCallback(TrainerCallback):
 
     def __init__(self, loop: TrainingLoopAdapter) -> None:
         self._loop = loop
+        self._epoch: Iterator[Any] | None = None
+
+    def open_epoch(self, new: Iterator[Any]) -> Iterator[Any]:
+        """Transformers 5.0 ends an epoch after the loader's length, which is too early after a test's extra steps."""
+        if self._epoch is None:
+            self._epoch = new
+        return self._epoch
 
     def on_step_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
         job = self._loop.job
@@ -570,7 +580,10 @@ class _HelperCallback(TrainerCallback):
         control.should_save = False
         control.should_training_stop = job is not None and job.driver.progress.has_ended
 
-    on_epoch_end = on_step_end
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **options: Any) -> None:
+        if control.should_epoch_stop:
+            self._epoch = None
+        self.on_step_end(args, state, control)
 
 
 def _scale_items(num_items: Any, factor: float) -> Any:
