@@ -52,6 +52,7 @@ _PRIVATE_ATTRIBUTES = (
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._build_kwargs",
     "fit_loop.epoch_loop._results",
+    "fit_loop.epoch_loop.on_advance_end",
     "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn",
 )
 """What an elastic job uses of the `Trainer`. Setting one that a release lacks would have no effect."""
@@ -265,7 +266,13 @@ class GeartrainStrategy(MpsCapableStrategy):
         )
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
-        return StepsAsLoader(job_steps, dataloader, self._accumulation, self._end_job_if_accumulation_changed)
+        return StepsAsLoader(
+            job_steps,
+            dataloader,
+            self._accumulation,
+            before_epoch=self._end_job_if_accumulation_changed,
+            before_step=lambda: self._counters is None or self._counters.validate_before_step(),
+        )
 
     def _end_job_if_accumulation_changed(self) -> None:
         """A job keeps its batch size. Weight averaging also changes the count, for its pass that updates batch norm."""
@@ -290,7 +297,6 @@ class GeartrainStrategy(MpsCapableStrategy):
         trainer = self.lightning_module.trainer
         counters = BatchCounters(trainer, job_steps, self._accumulation)
         self._set_while_training(self, "_counters", counters)
-        self._set_while_training(trainer, "val_check_batch", trainer.val_check_batch)
         # Lightning clears the gradients only for the first batch of a step.
         optimization = epoch_loop.automatic_optimization
         make = optimization._make_zero_grad_fn
@@ -350,7 +356,8 @@ class GeartrainStrategy(MpsCapableStrategy):
         super().on_train_batch_start(batch, batch_idx)
         if self._loaded_step is not None and self._loaded_step.ends_epoch:
             self.lightning_module.trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-        self._loop.on_batch(is_last=_pauses_after(self.lightning_module.trainer, batch_idx))
+        validates = self._counters is not None and bool(self._counters.validations_within_next_step())
+        self._loop.on_batch(is_last=validates or _pauses_after(self.lightning_module.trainer, batch_idx))
 
     def training_step(self, *args: Any, **options: Any) -> Any:
         """Run the module's `training_step`. In an elastic job, what it logs is combined over the whole batch."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from geartrain.attach.elastic.main_script import LoopEvaluation
@@ -15,6 +16,7 @@ from geartrain.attach.sharded_loader import LoadedStep
 from geartrain.integrations.job_steps import JobSteps
 
 _LOADER_ATTRIBUTES = ("batch_size", "batch_sampler", "collate_fn", "drop_last", "num_workers", "sampler")
+_COUNTS = ("ready", "started", "processed", "completed")
 
 
 class StepsAsLoader:
@@ -22,15 +24,25 @@ class StepsAsLoader:
 
     Args:
         before_epoch: Called before an epoch's first step. It may let `steps` pass the loader's batches through.
+        before_step: Called before each step. Returns whether the training goes on.
     """
 
-    def __init__(self, steps: JobSteps, loader: Any, accumulation: int, before_epoch: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        steps: JobSteps,
+        loader: Any,
+        accumulation: int,
+        *,
+        before_epoch: Callable[[], None],
+        before_step: Callable[[], bool],
+    ) -> None:
         self.dataset = steps.dataset
         for name in _LOADER_ATTRIBUTES:
             setattr(self, name, getattr(loader, name))
         self._steps = steps
         self._loader = loader
         self._before_epoch = before_epoch
+        self._before_step = before_step
         self._accumulation = accumulation
         self._num_batches = steps.source.num_batches  # before any limit
 
@@ -46,7 +58,10 @@ class StepsAsLoader:
 
     def _epoch(self) -> Iterator[Any]:
         self._before_epoch()  # Lightning may create the iterator before its hooks begin the epoch
-        yield from self._steps
+        items = iter(self._steps)
+        with suppress(StopIteration):
+            while self._before_step():
+                yield next(items)
 
 
 class BatchCounters:
@@ -85,37 +100,44 @@ class BatchCounters:
         is_short = step.ends_epoch and step.accumulated_fraction < 1
         start = step.index * self._accumulation
         end = min(start + (size if is_short else self._accumulation), self._epoch_batches)
-        if math.isfinite(self._epoch_batches):
-            total = step.epoch * self._epoch_batches + end
-        else:
-            total = num_steps * self._accumulation + end - start
 
         fit_loop = self._trainer.fit_loop
         skipped_epochs = step.epoch - fit_loop.epoch_progress.current.processed
-        batches = fit_loop.epoch_loop.batch_progress
-        for name in ("ready", "started", "processed", "completed"):
+        for name in _COUNTS:
             for counter in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
                 setattr(counter, name, getattr(counter, name) + skipped_epochs)
-            setattr(batches.current, name, end - 1)
-            setattr(batches.total, name, total - 1)
+        self._move_to(end - 1)
         fit_loop.epoch_loop._batches_that_stepped = num_steps
         fit_loop._data_fetcher.fetched = end - 1
-        self._plan_validation(end, total)
 
-    def _plan_validation(self, end: int, total: int) -> None:
-        """Validate after this step if that is due before the next update, since it sees the same weights."""
-        trainer = self._trainer
+    def _move_to(self, num_batches: int) -> None:
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        earlier = batches.total.ready - batches.current.ready
+        if math.isfinite(self._epoch_batches):  # another node may have skipped epochs
+            earlier = self._trainer.current_epoch * self._epoch_batches
+        for name in _COUNTS:
+            setattr(batches.current, name, num_batches)
+            setattr(batches.total, name, earlier + num_batches)
+
+    def validations_within_next_step(self) -> list[int]:
+        """Return the counts of this epoch's batches after which Lightning validates before that step's update."""
         if self._interval is None:
-            return
-        remaining = self._epoch_batches - end
-        if trainer.check_val_every_n_epoch is None:
-            count, next_size = total, min(self._accumulation, remaining or self._epoch_batches)
-        else:
-            count, next_size = end, min(self._accumulation, remaining or 1)
-        ends_last_epoch = not remaining and trainer.current_epoch + 1 == trainer.max_epochs
-        is_last = ends_last_epoch or trainer.global_step + 1 == trainer.max_steps
-        is_due = count > 0 and -count % self._interval < (1 if is_last else next_size)
-        trainer.val_check_batch = count if is_due else self._interval
+            return []
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        done = batches.current.ready
+        earlier = batches.total.ready - done if self._trainer.check_val_every_n_epoch is None else 0
+        end = min((done // self._accumulation + 1) * self._accumulation, self._epoch_batches)
+        return [count for count in range(done + 1, end) if (earlier + count) % self._interval == 0]
+
+    def validate_before_step(self) -> bool:
+        """Run those validations, which see the same weights now. Return whether the training goes on."""
+        fit_loop = self._trainer.fit_loop
+        for count in self.validations_within_next_step():
+            self._move_to(count)
+            fit_loop.epoch_loop.on_advance_end(fit_loop._data_fetcher)
+            if fit_loop.epoch_loop.done:
+                return False
+        return True
 
     def index_of(self, step: LoadedStep, microbatch_index: int) -> int:
         """Return the index of the batch from which most samples of that micro-batch are."""

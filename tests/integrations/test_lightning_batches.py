@@ -72,9 +72,12 @@ def fit(strategy, dataset, options):
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
             note("end", self.trainer, batch_idx)
+            if self.global_step == 0:  # the main node trains the first step alone
+                note("first outputs", self.trainer, float(outputs["loss"]), int(batch.sum()))
 
         def validation_step(self, rows):
-            note("validation", self.trainer, float(flat_weights(self).sum()))
+            note("validation", self.trainer, self.current_epoch, float(flat_weights(self).sum()))
+            self.trainer.should_stop = len(seen["validation"]) == 7
 
     torch.manual_seed(0)
     module = Module()
@@ -100,9 +103,9 @@ def fit(strategy, dataset, options):
 @pytest.mark.parametrize(
     ("dataset", "options"),
     [
-        (range(ROWS), {"limit_train_batches": 0.7, "val_check_interval": 0.6}),
-        (range(ROWS), {"val_check_interval": 5, "check_val_every_n_epoch": None}),
-        (Stream(), {"limit_train_batches": 8}),
+        (range(ROWS), {"limit_train_batches": 0.7, "val_check_interval": 0.3}),
+        (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}),
+        (Stream(), {"limit_train_batches": 8, "val_check_interval": 5}),
     ],
     ids=["fractions", "validation across epochs", "stream"],
 )
@@ -115,6 +118,8 @@ def test_hooks_see_the_batches_of_the_plain_script(dataset, options, tmp_path):
     (plain_weights, plain_seen, plain_count), (weights, seen, count) = main.result
     assert 0 < count < plain_count
     for hook, values in plain_seen.items():
+        if hook in ("callback", "start", "end"):  # an early stop within a step comes before all of its batches
+            values = values[: max(len(seen[hook]), len(values) - ACCUMULATION + 1)]
         torch.testing.assert_close(seen[hook], values, rtol=1e-5, atol=1e-5, msg=f"{hook}: {seen[hook]} {values}")
     torch.testing.assert_close(weights, plain_weights)
     torch.testing.assert_close(other.result[1][0], plain_weights)
