@@ -115,6 +115,7 @@ class ShardedLoader:
             local_samples=len(source.dataset) if local else None,
             steps_per_epoch=steps_per_epoch,
             dataset=source.dataset,
+            loader=source.loader,
             prefetch_steps=source.prefetch_batches,
             loss_reduction=loss_reduction,
             coupled_loss=coupled_loss,

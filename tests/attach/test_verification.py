@@ -1,6 +1,7 @@
 """Ordinary losses, state and faults on two nodes: the job gives the model of a plain loop, with or without help."""
 
 import logging
+import os
 import random
 import time
 import warnings
@@ -26,12 +27,12 @@ DATASET = TensorDataset(torch.arange(60), INPUTS[:60].argmax(1))
 CLASS_WEIGHTS = torch.tensor([1.0, 6.0, 0.3, 2.0])
 
 
-def train(attach, loss_of, on_batch=ignore_batch, *, collate=None, epochs=4, **options):
+def train(attach, loss_of, on_batch=ignore_batch, *, collate=None, epochs=4, dataset=DATASET, num_workers=0, **options):
     model = make_model()
     model.register_buffer("codebook", torch.zeros(4))
     optimizer = torch.optim.SGD(model.parameters(), 0.02, 0.9)
     job = attach(model, optimizer)
-    loader = job.shard(DataLoader(DATASET, 12, shuffle=True, collate_fn=collate), **options)
+    loader = job.shard(DataLoader(dataset, 12, shuffle=True, collate_fn=collate, num_workers=num_workers), **options)
     with job if attach is not Unattached else nullcontext():
         for epoch in job.epochs(epochs):
             for rows, targets in loader:
@@ -315,6 +316,27 @@ def test_a_compiled_model_is_verified_and_stays_compiled(tmp_path):
     torch.testing.assert_close(main.result, train(Unattached, class_weights, epochs=2))
     assert other.rows and len(main.metrics["compiled"]) == 9  # all but the audit step
     assert other.metrics["compiled in a real step"] == []
+
+
+def test_only_loader_workers_read_a_dataset_that_has_them(tmp_path):
+    """A file that the script's own process has opened would have one position for all workers."""
+
+    class OpenedOnFirstUse(TensorDataset):
+        opener = None
+
+        def __getitem__(self, index):
+            self.opener = self.opener or os.getpid()
+            assert self.opener == os.getpid()
+            return super().__getitem__(index)
+
+    def script(attach, node):
+        dataset = OpenedOnFirstUse(*DATASET.tensors)
+        return train(attach, cross_entropy, node.on_batch, dataset=dataset, num_workers=2), dataset.opener
+
+    main, other, log = run(script, tmp_path)
+    assert main.result[1] is None and other.result[1] is None
+    assert other.rows and "Could not check" not in log
+    torch.testing.assert_close(main.result[0], train(Unattached, cross_entropy))
 
 
 def train_with_generators(attach, node, num_workers):

@@ -23,7 +23,7 @@ class WorkPlan:
         unit: The passes of a step, if each takes a part of one batch. Such shares are multiples of it.
         max_share, max_microbatch: The most samples that one worker can take in a step, and in one pass.
         local_samples: The size of this node's own dataset, if each node has one.
-        dataset: The training data, if it is known. Unless it is local, it must be equal on all nodes.
+        dataset, loader: The training data, if it is known. Unless it is local, it must be equal on all nodes.
         prefetch_steps: How many steps the loader's processes load ahead.
         loss_reduction: How the loop's loss combines the samples of a batch. None leaves that to the split test.
         coupled_loss: True if the workers take whole batches, and False if the user accepts any split. None tests it.
@@ -38,6 +38,7 @@ class WorkPlan:
     local_samples: int | None = None
     steps_per_epoch: int | None = None
     dataset: Any = None
+    loader: Any = None
     prefetch_steps: int = 0
     loss_reduction: LossReduction | None = None
     coupled_loss: bool | None = None

@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from geartrain.attach.choice import ChoosesStrategy
+from geartrain.attach.data.dataset_probe import examine_dataset
 from geartrain.attach.progress import Progress
 from geartrain.attach.schedules import unwrap_scheduler
 from geartrain.common.job_record import JobSpec
 from geartrain.core.elastic import LoopSetup, NodeCapacity
 from geartrain.core.node_role import NodeRole
-from geartrain.core.recipe.description import describe_loop, find_changes, undo_changes
+from geartrain.core.recipe.description import describe_loop, describe_loop_data, find_changes, undo_changes
 from geartrain.core.strategy import Strategy
 from geartrain.elastic.local_data import identify_local_data
 
@@ -76,7 +77,9 @@ class LoopRecipe:
             can_look_ahead=False,  # until its `LookAheadTrial`
             prefetch_steps=plan.prefetch_steps,
             local_samples=plan.local_samples,
-            data_id=None if plan.local_samples is None else identify_local_data(plan.dataset),
+            data_id=None
+            if plan.local_samples is None
+            else examine_dataset(identify_local_data, plan.dataset, plan.loader),
         )
 
     def _describe_job(self, strategy: Strategy, settings: dict[str, Any]) -> JobSpec:
@@ -87,9 +90,10 @@ class LoopRecipe:
             progress.dispatcher.optimizers,
             [unwrap_scheduler(scheduler) for scheduler in progress.schedules.schedulers],
             steps=progress.length,
-            dataset=plan.dataset if plan.local_samples is None else None,
             max_grad_norm=self._max_grad_norm,
         )
+        if plan.dataset is not None and plan.local_samples is None:
+            recipe |= examine_dataset(describe_loop_data, plan.dataset, plan.loader)
         recipe = undo_changes(recipe, self._saved_changes)
         recipe = {name: value for name, value in recipe.items() if not _LEARNING_RATE_ENTRY.match(name)}
         recipe["extra state"] = ", ".join(type(item).__name__ for item in progress.extra_state) or "none"

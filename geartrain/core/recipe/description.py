@@ -129,14 +129,12 @@ def describe_loop(
     schedulers: Sequence[Any],
     *,
     steps: int | None = None,
-    dataset: Any = None,
     max_grad_norm: float | None = None,
 ) -> Recipe:
     """Return what must be equal in the loops of all nodes of an elastic job. The arguments are left as they are.
 
     Args:
         steps: The length of the job, if it is known.
-        dataset: None if it is unknown, or local to the node.
         max_grad_norm: The norm to which the loop clips gradients, if that is known.
     """
     recipe = describe_structure(model) | describe_frozen_weights(model)
@@ -146,11 +144,16 @@ def describe_loop(
         recipe |= describe_optimizer(_numbered("optimizer", index), optimizer)
     for index, scheduler in enumerate(schedulers):
         recipe |= describe_scheduler(_numbered("scheduler", index), scheduler, steps)
-    if dataset is not None:
-        with probing("dataset"):  # a loader takes more kinds of datasets than a task
-            source = DataSource(dataset)
-            recipe |= describe_length("the dataset", source)
-            recipe |= describe_samples("the dataset", source, _NUM_SAMPLES)
+    return recipe
+
+
+def describe_loop_data(dataset: Any) -> Recipe:
+    """Describe the dataset of a loop's loader, unless it is local to the node."""
+    recipe: Recipe = {}
+    with probing("dataset"):  # a loader takes more kinds of datasets than a task
+        source = DataSource(dataset)
+        recipe |= describe_length("the dataset", source)
+        recipe |= describe_samples("the dataset", source, _NUM_SAMPLES)
     return recipe
 
 

@@ -1,0 +1,45 @@
+"""Examines a user's dataset in the kind of process that its loader reads it in.
+
+A dataset for worker processes may open a file on first use. If the script's own process did that, all later workers
+would share the file's position, and read each other's rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+import torch
+from torch.utils.data import DataLoader
+
+_T = TypeVar("_T")
+
+
+def examine_dataset(function: Callable[[Any], _T], dataset: Any, loader: DataLoader[Any] | None) -> _T:
+    """Return `function(dataset)`."""
+    if loader is None or loader.num_workers == 0:
+        return function(dataset)
+    [[result]] = DataLoader(
+        cast(Any, _Call(function, dataset)),
+        collate_fn=list,
+        num_workers=1,
+        timeout=loader.timeout,
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator(),  # so that the script's random numbers stay as they are
+    )
+    return cast(_T, result)
+
+
+@dataclass(frozen=True)
+class _Call:
+    """A dataset whose only sample is the result."""
+
+    function: Callable[[Any], Any]
+    dataset: Any
+
+    def __len__(self) -> int:
+        return 1
+
+    def __getitem__(self, index: int) -> Any:
+        return self.function(self.dataset)
