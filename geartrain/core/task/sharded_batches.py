@@ -25,7 +25,7 @@ from geartrain.core.splits import shard_range
 from geartrain.core.task.batch import Batch, Batches
 from geartrain.core.task.data_source import DataSource
 from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
-from geartrain.core.task.loader_signals import init_loader_worker
+from geartrain.core.task.loader_process import init_loader_worker
 from geartrain.core.task.pickling import CloudpickleMixin
 from geartrain.core.task.rng import fork_rng
 from geartrain.core.task.stream import StreamPosition, StreamShard, StreamSplit, choose_split

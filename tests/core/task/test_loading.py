@@ -1,6 +1,8 @@
 """Tests of datasets, collation and the splitting of pytree batches."""
 
 import random
+import sys
+import time
 from collections import UserDict
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -137,3 +139,23 @@ def test_stream_that_cannot_be_copied_is_created_again():
     assert take(make_task(train_data=create).batches(0, 1, 2, 0), 1) == [[0, 1]]
     with pytest.raises(TaskError, match="pass a function"):
         make_task(train_data=create()).example_batch(2)
+
+
+@pytest.mark.multi
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked")
+def test_loader_workers_have_their_own_position_in_an_open_file(tmp_path):
+    class Bytes(torch.utils.data.Dataset):
+        def __len__(self):
+            return 32
+
+        def __getitem__(self, index):
+            file.seek(index)
+            time.sleep(0.002)  # another worker seeks meanwhile
+            return torch.tensor([index, *file.read(1)])
+
+    (tmp_path / "rows").write_bytes(bytes(range(32)))
+    with (tmp_path / "rows").open("rb", buffering=0) as file:
+        batches = make_task(train_data=Bytes(), loader_workers=2).batches(0, 1, 4, 0)
+        with batches.prefetching():
+            rows = torch.cat([batches.take().data for _ in range(8)])
+    assert sorted(rows.tolist()) == [[index, index] for index in range(32)]
