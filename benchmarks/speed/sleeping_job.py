@@ -9,6 +9,7 @@ import importlib
 import logging
 import multiprocessing
 import os
+import random
 import tempfile
 import time
 from contextlib import ExitStack
@@ -65,7 +66,7 @@ class _SleepingLayer(torch.autograd.Function):
     def backward(ctx: Any, output_gradient: Tensor) -> tuple[Tensor, Tensor, None, None]:
         deadline = time.monotonic() + ctx.seconds * 2 / 3
         numel = ctx.shape.numel()
-        offset = time.monotonic_ns() % numel
+        offset = random.randrange(numel)  # which an audit can repeat on another node
         gradient = ctx.noise[offset : offset + numel].view(ctx.shape).clone()
         time.sleep(max(0.0, deadline - time.monotonic()))
         return output_gradient, gradient, None, None

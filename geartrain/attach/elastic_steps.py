@@ -154,7 +154,9 @@ class ElasticSteps:
             return
         with self._unfreezing.trained.as_at_first():
             setup = self._recipe.setup(self._main_script.settings, self._saved_node_state)
-            self._node.begin(self._loop, replace(setup, spec=setup.spec.replace(is_audited=self.verifier is not None)))
+            has_first_test = self.verifier is not None and self.verifier.tests_split
+            spec = setup.spec.replace(is_audited=self.verifier is not None, has_first_test=has_first_test)
+            self._node.begin(self._loop, replace(setup, spec=spec))
         self._has_begun = True
         # Handlers run in reverse order, and the node must say that it leaves before its connection closes.
         atexit.register(self._close_job)

@@ -56,6 +56,7 @@ class JobSpec(Message):
         steps_per_epoch: For showing progress, if it is known. It is not compared.
         repeats_steps: Whether the loop repeats a step with new shares after a failure; see `RepeatStep`.
         is_audited: Whether a node needs an audit before it gets a share.
+        has_first_test: Whether a node first spends several steps' time on the split test of its loop.
         fails_on_parts, fails_on_odd_parts: Whether such a part has ended the script of a node in its first test.
             Later tests leave them out.
         is_split_tested: Whether a verified node has run the whole first test. Later ones repeat only its beginning.
@@ -76,6 +77,7 @@ class JobSpec(Message):
     steps_per_epoch: float | None = None
     repeats_steps: bool = False
     is_audited: bool = False
+    has_first_test: bool = False
     fails_on_parts: bool = False
     fails_on_odd_parts: bool = False
     is_split_tested: bool = False

@@ -172,6 +172,8 @@ class Coordinator(RoundProtocol):
 
     def _expects_nodes(self) -> bool:
         """Return whether a node is about to be ready. One that has only looked up the job leaves, and then returns."""
+        if self.latest.spec.has_first_test and self._admission.min_nodes == 1:  # that takes too long
+            return False
         states = [presence.state for presence in self._presences.values() if presence.error is None]
         if NodeState.STARTING in states:
             return True

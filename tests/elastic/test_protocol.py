@@ -254,6 +254,14 @@ def test_the_first_step_never_waits_long_for_a_machine(state, seconds):
     assert job.now == pytest.approx(seconds, abs=0.3)
 
 
+def test_the_first_step_does_not_wait_for_a_machine_that_must_first_test_its_loop():
+    job = SimulatedJob()
+    job.spec = job.spec.replace(has_first_test=True)
+    start_main_beside_machine(job, "starting")
+    job.run_until(lambda: job.record.phase is JobPhase.TRAINING)
+    assert job.now == pytest.approx(1, abs=0.3)
+
+
 def test_a_failure_has_the_cause_that_its_machine_reports():
     job = SimulatedJob()
     main, other = start_together(job)

@@ -121,6 +121,8 @@ class Combination:
         if options.exchange == "auto":
             if options.codec in SUMMABLE and options.aggregator == "mean":
                 options.exchange = "native"
+            elif options.rotates and options.aggregator == "mean" and len(self.sizes) == 2:
+                options.exchange = "all_gather"
             elif options.codec in BLOCKWISE and not (options.error_feedback and options.aggregator == "median"):
                 options.exchange = "all_to_all"
             else:

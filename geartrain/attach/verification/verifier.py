@@ -116,8 +116,8 @@ class Verifier(LoopObserver):
         self._is_step_plain = is_step_plain
         self._test = SplitTest()
         self._is_sharded = progress.workers.replica_size > 1
-        self._tests_split = progress.plan.dataset is not None and not self._is_sharded
-        self.is_first_test_due = not node.is_main and self._tests_split
+        self.tests_split = progress.plan.dataset is not None and not self._is_sharded
+        self.is_first_test_due = not node.is_main and self.tests_split
         self._first_test: tuple[_Test, Trial] | None = None  # it outlasts a `break`
         self._left_outcome: StepOutcome | None = None  # of the trial after which the loop was left
         self._whole: Trial | None = None  # the last trial that was not a part
@@ -502,7 +502,7 @@ class Verifier(LoopObserver):
 
     def _repeats_split_test(self) -> bool:
         record = self._node.record
-        if record is None or not self._tests_split or self._progress.step == 0:  # the first test had these weights
+        if record is None or not self.tests_split or self._progress.step == 0:  # the first test had these weights
             return False
         if len(record.members) == 1 or record.members[1].id != self._node.id:
             return False
@@ -572,7 +572,7 @@ class Verifier(LoopObserver):
         step = self._progress.open_step
         if step is None or not step.work.num_samples or self._is_alone:
             return
-        if self._node.is_main and self._tests_split:
+        if self._node.is_main and self.tests_split:
             is_new = self._loss_forms.add(loss, min(each.num_counted for each in step.work.microbatches))
             if is_new and self._audit is None:  # whole micro-batches too, since a new term may keep a queue
                 self._node.request_audit()
