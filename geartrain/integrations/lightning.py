@@ -141,10 +141,10 @@ class GeartrainStrategy(MpsCapableStrategy):
             max_grad_norm=trainer.gradient_clip_val or None,
         )
         total_steps = trainer.estimated_stepping_batches
-        if isinstance(getattr(trainer.train_dataloader, "sampler", None), DistributedSampler):
-            self._loop.use_shared_order()
         if self._job_steps is not None:
             self._connect(job, self._job_steps)
+        elif isinstance(getattr(trainer.train_dataloader, "sampler", None), DistributedSampler):
+            self._loop.use_shared_order()
         if trainer.ckpt_path is not None:
             self._loop.load_strategy_state(strategy_state_folder(trainer.ckpt_path), self._embedded_state)
         self._loop.set_progress(trainer.global_step // len(self.optimizers), total_steps)
