@@ -12,8 +12,6 @@ from tests.job_server import start_server
 from tests.script_nodes import is_extra_step, run_nodes
 from tests.trainer.example_loops import INPUTS, TARGETS, flat_weights, make_model
 
-lightning = pytest.importorskip("lightning")
-
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(400)]
 
 ROWS = 42
@@ -28,6 +26,8 @@ class Stream(IterableDataset):
 
 def fit(strategy, dataset, options):
     """Return the weights, what the hooks have seen, and the number of samples that this node has trained."""
+    import lightning
+
     from geartrain.integrations.lightning import GeartrainStrategy
 
     seen = defaultdict(list)
@@ -110,6 +110,8 @@ def fit(strategy, dataset, options):
     ids=["fractions", "validation across epochs", "stream"],
 )
 def test_hooks_see_the_batches_of_the_plain_script(dataset, options, tmp_path):
+    pytest.importorskip("lightning")
+
     def script(node):
         return [fit(strategy, dataset, options) for strategy in (None, "ddp")]
 
