@@ -16,9 +16,9 @@ def init_loader_worker(init: Callable[[int], None] | None, worker_id: int) -> No
     """A `worker_init_fn` that calls `init`."""
     if init is not None:
         init(worker_id)
-    if IS_LINUX:  # elsewhere a worker inherits no files, and cannot learn who sent a signal
+    if IS_LINUX:  # elsewhere a worker inherits no files
         _reopen_files()
-        _ignore_signals_of_others()
+    _ignore_signals_of_others()
 
 
 def _reopen_files() -> None:
@@ -36,6 +36,8 @@ def _reopen_files() -> None:
 
 def _ignore_signals_of_others() -> None:
     """A scheduler signals all processes of a job, and the step must still finish."""
+    if not IS_LINUX:  # only there can we learn who sent a signal
+        return
     signums = {signal.SIGTERM, signal.SIGUSR1, signal.SIGINT}
     loader_pid = os.getppid()
 
