@@ -67,7 +67,7 @@ class FixedSteps:
         position = self._progress.position
         step = self._progress.step
         if position.is_between_epochs(step):
-            position.settle_order(self._workers.broadcast(position.generator_states()), step)
+            position.settle_order(self._workers.broadcast(position.next_order()), step)
 
     def next_share(self) -> BatchShare | None:
         if self._progress.num_ended_steps == 1 and self._has_batch_for_each_worker:

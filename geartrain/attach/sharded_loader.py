@@ -402,7 +402,10 @@ class ShardedLoader:
     def _open_epoch(self, *, is_repeated: bool) -> _Reader:
         position = self._position
         is_first = self._driver.step <= position.index
-        if self._driver.workers.is_alone and position.index == 0 and not (position.is_restored or is_repeated):
+        drawn, position.drawn = position.drawn, None
+        if drawn is not None and drawn.is_at(position):
+            steps = drawn.steps
+        elif self._driver.workers.is_alone and position.index == 0 and not (position.is_restored or is_repeated):
             position.settle_order(self._source.current_order(), self._progress.step)
             steps = self._source.read_epoch(position.epoch, None, is_first=is_first)
         else:

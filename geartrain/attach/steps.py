@@ -533,7 +533,7 @@ class StepDriver:
             )
         position = self.progress.position
         position.restore_generators()
-        position.settle_order(self.workers.broadcast(position.order or position.generator_states()), self.step)
+        position.settle_order(self.workers.broadcast(position.order or position.next_order()), self.step)
         if (divides_batches or script_seed() is not None) and self.ctx.rank > 0:  # a pool seeds all workers alike
             reseed(self.ctx.rank, self.step)
         if self.dispatcher.step_hooks.pace is not None:

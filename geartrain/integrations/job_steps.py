@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from geartrain.attach.data.batch_source import BatchSource
+from geartrain.attach.data.drawn_epoch import draw_epoch
 from geartrain.attach.data.work_split import BatchShare, Microbatch, SplitBatches, split_each_batch, split_with_limit
 from geartrain.attach.init import init
 from geartrain.attach.job import AttachedJob
@@ -86,6 +87,7 @@ class JobSteps:
 
     def connect(self, job: AttachedJob, on_job_end: Callable[[], None] = lambda: None) -> None:
         """Yield the steps of `job` from now on, and call `on_job_end` when it has no more for this node."""
+        self._driver = job.driver
         self._progress = job.driver.progress
         self._on_job_end = on_job_end
         if self._coupled_loss and job.is_main and self.source.batches_per_step == job.ctx.num_workers:
@@ -103,6 +105,12 @@ class JobSteps:
             coupled_loss=self._coupled_loss,
             is_under_library=True,
         )
+
+    def draw_order(self) -> None:
+        """Call between two steps, before drawing random numbers that a plain loop draws after the next batch."""
+        self._driver.end_step_if_taken()
+        if not self.has_local_data:
+            draw_epoch(self.source, self._progress.position, self._progress.step)
 
     def repeat_void_step(self) -> LoadedStep | None:
         """See `ShardedLoader.repeat_void_step`. Call after the step's backward passes, and before its update."""

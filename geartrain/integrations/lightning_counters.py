@@ -73,6 +73,7 @@ class BatchCounters:
 
     def __init__(self, trainer: Any, steps: JobSteps, accumulation: int) -> None:
         self._trainer = trainer
+        self._steps = steps
         self._accumulation = accumulation
         self._batches_per_step = steps.source.batches_per_step
         self._epoch_batches = trainer.num_training_batches  # may be infinite
@@ -133,6 +134,7 @@ class BatchCounters:
         """Run those validations, which see the same weights now. Return whether the training goes on."""
         fit_loop = self._trainer.fit_loop
         for count in self.validations_within_next_step():
+            self._steps.draw_order()
             self._move_to(count)
             fit_loop.epoch_loop.on_advance_end(fit_loop._data_fetcher)
             if fit_loop.epoch_loop.done:

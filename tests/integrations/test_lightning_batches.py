@@ -24,7 +24,7 @@ class Stream(IterableDataset):
         return iter(range(ROWS))
 
 
-def fit(strategy, dataset, options):
+def fit(strategy, dataset, options, seed):
     """Return the weights, what the hooks have seen, and the number of samples that this node has trained."""
     import lightning
 
@@ -95,25 +95,28 @@ def fit(strategy, dataset, options):
         **options,
     )
     shuffles = not isinstance(dataset, Stream)
-    loader = DataLoader(dataset, BATCH, shuffle=shuffles, generator=torch.Generator().manual_seed(1))
+    generator = None if seed is None else torch.Generator().manual_seed(seed)
+    loader = DataLoader(dataset, BATCH, shuffle=shuffles, generator=generator)
     trainer.fit(module, loader, DataLoader(range(2), 2))
     return flat_weights(module), dict(seen), len(trained)
 
 
 @pytest.mark.parametrize(
-    ("dataset", "options"),
+    ("dataset", "options", "seed"),
     [
-        (range(ROWS), {"limit_train_batches": 0.7, "val_check_interval": 0.3}),
-        (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}),
-        (Stream(), {"limit_train_batches": 8, "val_check_interval": 5}),
+        (range(ROWS), {"limit_train_batches": 0.7, "val_check_interval": 0.3}, 1),
+        (range(ROWS), {"val_check_interval": 2}, None),
+        (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}, 1),
+        (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}, None),
+        (Stream(), {"limit_train_batches": 8, "val_check_interval": 5}, 1),
     ],
-    ids=["fractions", "validation across epochs", "stream"],
+    ids=["fractions", "within the first step", "across epochs", "across epochs, global generator", "stream"],
 )
-def test_hooks_see_the_batches_of_the_plain_script(dataset, options, tmp_path):
+def test_hooks_see_the_batches_of_the_plain_script(dataset, options, seed, tmp_path):
     pytest.importorskip("lightning")
 
     def script(node):
-        return [fit(strategy, dataset, options) for strategy in (None, "ddp")]
+        return [fit(strategy, dataset, options, seed) for strategy in (None, "ddp")]
 
     with start_server(tmp_path / "server", min_nodes=2) as server:
         main, other = run_nodes(script, server, tmp_path, join_step=None)

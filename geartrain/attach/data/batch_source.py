@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -18,7 +17,6 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 from torch.utils.data.sampler import RandomSampler, SequentialSampler, WeightedRandomSampler
 
-from geartrain.attach.data.position import reseed
 from geartrain.common.errors import StrategyError
 from geartrain.common.library_releases import require_attributes, require_names
 from geartrain.common.torch_compat.loop_calls import stop_persistent_workers
@@ -64,6 +62,7 @@ class BatchSource:
         batches_per_step: How many batches the job accumulates.
         generators: Those whose states form a `SampleOrder`.
         exhausts_sampler: Whether to ask the sampler for more after its last batch, which draws random numbers.
+        make_worker_start: Given their seed, returns a `worker_init_fn` for the processes that start from now on.
 
     Raises:
         StrategyError: If the loader's batches cannot be divided.
@@ -72,6 +71,7 @@ class BatchSource:
     def __init__(self, loader: Any, batches_per_step: int) -> None:
         self.batches_per_step = batches_per_step
         self.exhausts_sampler = True
+        self.make_worker_start: Callable[[int], Callable[[int], None]] | None = None
         self._max_batches: int | None = None
         if type(loader).__module__.startswith("accelerate."):
             require_attributes(loader, ["base_dataloader", "begin", "end", "gradient_state"])
@@ -98,7 +98,6 @@ class BatchSource:
         self._requests = _Requests()
         self._index_loader: DataLoader[Any] | None = None
         self._num_epochs_read = 0
-        self._worker_salt: int | None = None
         self._sampler_state: SamplerState | None = None
         self._epoch_generators: list[OwnGenerator] = []  # of a sampler or a stream that is told its epoch
         self.generators: list[Any] = self._torch_generators()
@@ -344,15 +343,9 @@ class BatchSource:
                 persistent_workers=self.loader.num_workers > 0,
                 generator=torch.Generator().manual_seed(seed),
             )
-            if self._worker_salt is not None:
-                self._index_loader.worker_init_fn = partial(
-                    _start_salted_worker, self.loader.worker_init_fn, self.loader.collate_fn, self._worker_salt ^ seed
-                )
+            if self.make_worker_start is not None:
+                self._index_loader.worker_init_fn = self.make_worker_start(seed)
         return iter(self._index_loader)
-
-    def salt_workers(self, salt: int) -> None:
-        """Let the processes that start from now on draw other noise than those of a node with another `salt`."""
-        self._worker_salt = salt
 
     def renew_workers(self) -> None:
         """Call for each epoch. As in the plain loader, only persistent workers keep their copy of the dataset."""
@@ -395,17 +388,6 @@ class _Requests:
 
     def __iter__(self) -> Iterator[Sequence[Any]]:
         return self.batches
-
-
-def _start_salted_worker(start: Callable[[int], None] | None, collate_fn: Any, salt: int, worker: int) -> None:
-    """Many a `worker_init_fn` seeds by the worker's number, which every node has."""
-    from geartrain.core.task.own_generators import find_generators
-
-    if start is not None:
-        start(worker)
-    reseed(salt, worker)
-    for generator in find_generators([getattr(torch.utils.data.get_worker_info(), "dataset", None), collate_fn]):
-        generator.branch(salt + worker)
 
 
 def order_checksum(order: SampleOrder) -> int:

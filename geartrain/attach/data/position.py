@@ -12,6 +12,7 @@ from torch import Tensor
 from geartrain.core.task.rng import seed_rng
 
 if TYPE_CHECKING:
+    from geartrain.attach.data.drawn_epoch import DrawnEpoch
     from geartrain.attach.data.sampler_state import SamplerState
 
 
@@ -25,6 +26,7 @@ class LoaderPosition:
         local_samples_read: This node's position in its own data.
         is_restored: Whether the position comes from a checkpoint or another node.
         sampler: In an elastic job, what a node that joins gets of the script's own sampler.
+        drawn: The next epoch, if it was drawn ahead of its first step.
     """
 
     def __init__(self) -> None:
@@ -35,6 +37,7 @@ class LoaderPosition:
         self.local_samples_read = 0
         self.is_restored = False
         self.sampler: SamplerState | None = None
+        self.drawn: DrawnEpoch | None = None
         self._generators: Sequence[torch.Generator] = ()
         self._saved_generators: list[Tensor] = []
 
@@ -62,10 +65,15 @@ class LoaderPosition:
         """Return the order that this worker would draw now."""
         return [generator.get_state() for generator in self._generators]
 
+    def next_order(self) -> list[Tensor]:
+        """Return this worker's order for an epoch that begins."""
+        return self.generator_states() if self.drawn is None else self.drawn.order
+
     def restore_generators(self) -> None:
         """Give the generators the states that `load_own_state_dict` has got, which may precede `use_generators`."""
         for generator, state in zip(self._generators, self._saved_generators, strict=False):
             generator.set_state(state.cpu().clone())
+        self._saved_generators = []
 
     def is_between_epochs(self, step: int) -> bool:
         """Return whether `step` begins an epoch whose order is not final yet."""
@@ -91,8 +99,8 @@ class LoaderPosition:
     def own_state_dict(self, step: int) -> dict[str, Any]:
         """Return what a checkpoint adds to the shared state, or replaces in it."""
         state: dict[str, Any] = {"local_samples_read": self.local_samples_read, "generators": self.generator_states()}
-        if self.is_between_epochs(step):
-            state["order"] = self.generator_states()
+        if self.is_between_epochs(step) or self.drawn is not None:
+            state["order"] = self.next_order()
         return state
 
     def load_own_state_dict(self, state: dict[str, Any]) -> None:

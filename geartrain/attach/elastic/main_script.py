@@ -107,7 +107,7 @@ class MainScript:
             return _STOP
         position = self._progress.position
         if position.is_between_epochs(self._progress.step):
-            order = position.generator_states()
+            order = position.next_order()
             if order_checksum(order) != order_checksum(position.order):
                 return [_encode_generator(state) for state in order]
         return None

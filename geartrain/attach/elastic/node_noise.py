@@ -7,6 +7,9 @@ it. One that the script uses only between its steps, as for a split or a permuta
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,7 +17,7 @@ from torch import Tensor
 from geartrain.attach.data.batch_source import BatchSource
 from geartrain.attach.data.position import reseed
 from geartrain.attach.progress import Progress
-from geartrain.core.task.own_generators import OwnGenerator, script_generators
+from geartrain.core.task.own_generators import OwnGenerator, find_generators, script_generators
 
 
 class NodeNoise:
@@ -33,7 +36,8 @@ class NodeNoise:
         if source is None:
             self._unused = script_generators(self._progress.model)
         else:
-            source.salt_workers(self._salt)
+            start, collate_fn = source.loader.worker_init_fn, source.loader.collate_fn
+            source.make_worker_start = lambda seed: partial(_start_salted_worker, start, collate_fn, self._salt ^ seed)
             found = script_generators(self._progress.model, source.dataset, source.loader.collate_fn)
             self._unused = [each for each in found if not source.needs_in_common(each)]
         if self._progress.plan.batch is None:  # the loop chooses its own samples, perhaps between the steps
@@ -55,3 +59,12 @@ class NodeNoise:
             if generator.checksum() == checksum:
                 generator.set_state(shared)
                 self._unused.append(generator)
+
+
+def _start_salted_worker(start: Callable[[int], None] | None, collate_fn: Any, salt: int, worker: int) -> None:
+    """Many a `worker_init_fn` seeds by the worker's number, which every node has."""
+    if start is not None:
+        start(worker)
+    reseed(salt, worker)
+    for generator in find_generators([getattr(torch.utils.data.get_worker_info(), "dataset", None), collate_fn]):
+        generator.branch(salt + worker)
