@@ -1,7 +1,8 @@
 """A user's loop under `auto` in an elastic job, compared with the same loop in a single process."""
 
 import logging
-from functools import partial
+import time
+from functools import cache, partial
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from torch.utils.data import DataLoader
 import geartrain as gt
 from geartrain.auto import review
 from geartrain.auto.table import TableRow
+from geartrain.elastic.participant import Participant
 from tests.auto.jobs import take_last_row
 from tests.job_server import start_server
 from tests.script_nodes import is_extra_step, run_nodes
@@ -108,9 +110,23 @@ def test_a_second_node_looks_ahead_from_the_step_of_a_resumed_script(job_server,
     assert loss == pytest.approx(wide_loop(Unattached)[2], rel=0.03)
 
 
+def delay_rounds(seconds):
+    """Let this node acknowledge each step late, as over a distant link."""
+    poll_commit = Participant.poll_commit
+    wait_once = cache(lambda step: time.sleep(seconds))
+
+    def poll_late(self, report, step, **options):
+        wait_once(step)
+        return poll_commit(self, report, step, **options)
+
+    Participant.poll_commit = poll_late
+
+
 def test_a_node_that_does_not_help_stands_by_and_gets_the_final_model(tmp_path):
     def script(node):
-        node.seconds_per_sample = 0.0  # so a round takes longer than a step
+        node.seconds_per_sample = 0.0
+        if node.index == 1:
+            delay_rounds(0.2)  # on a busy machine, a step can take as long as a round over loopback
         return descend(gt.attach, node, epochs=10)[1]
 
     with start_server(tmp_path / "server", min_nodes=2) as server:
