@@ -52,6 +52,7 @@ class JobSteps:
         self._coupled_loss = coupled_loss
         self._loader: ShardedLoader | None = None
         self._own_loader = loader
+        self._num_next_batches: int | None = None
         self.is_passing_through = False
         self.source = BatchSource(loader, 1)
         self.source.exhausts_sampler = not counts_batches or self.source.loader.num_workers > 0  # they read ahead
@@ -112,6 +113,12 @@ class JobSteps:
         if not self.has_local_data:
             draw_epoch(self.source, self._progress.position, self._progress.step)
 
+    @property
+    def num_next_batches(self) -> int:
+        """The job's batches in the next step. Only reading tells where a stream ends, so this is an upper bound."""
+        drawn = self._progress.position.drawn
+        return drawn.num_first_batches if drawn else self._num_next_batches or self.source.batches_per_step
+
     def repeat_void_step(self) -> LoadedStep | None:
         """See `ShardedLoader.repeat_void_step`. Call after the step's backward passes, and before its update."""
         return None if self._loader is None else self._loader.repeat_void_step()
@@ -137,6 +144,7 @@ class JobSteps:
     def _steps(self) -> Iterator[Any]:
         if self._loader is not None:
             for step in self._loader.steps():
+                self._num_next_batches = step.job_samples.num_next_batches
                 yield self._on_step(step)
             if self._progress.has_ended:
                 self._on_job_end()

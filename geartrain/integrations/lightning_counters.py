@@ -97,7 +97,7 @@ class BatchCounters:
     def begin_step(self, step: LoadedStep, num_steps: int) -> None:
         """Move the counters to the batch before the last one of `step`, which follows `num_steps` others."""
         self.first = max(step.index, 0) * self._accumulation
-        size = math.ceil(step.num_job_batches * self._accumulation / self._batches_per_step)
+        size = self._to_own_batches(step.num_job_batches)
         is_short = step.ends_epoch and step.accumulated_fraction < 1
         start = step.index * self._accumulation
         end = min(start + (size if is_short else self._accumulation), self._epoch_batches)
@@ -110,6 +110,9 @@ class BatchCounters:
         self._move_to(end - 1)
         fit_loop.epoch_loop._batches_that_stepped = num_steps
         fit_loop._data_fetcher.fetched = end - 1
+
+    def _to_own_batches(self, num_job_batches: int) -> int:
+        return math.ceil(num_job_batches * self._accumulation / self._batches_per_step)
 
     def _move_to(self, num_batches: int) -> None:
         batches = self._trainer.fit_loop.epoch_loop.batch_progress
@@ -127,14 +130,16 @@ class BatchCounters:
         batches = self._trainer.fit_loop.epoch_loop.batch_progress
         done = batches.current.ready
         earlier = batches.total.ready - done if self._trainer.check_val_every_n_epoch is None else 0
-        end = min((done // self._accumulation + 1) * self._accumulation, self._epoch_batches)
+        start = done - done % self._accumulation
+        end = min(start + self._to_own_batches(self._steps.num_next_batches), self._epoch_batches)
         return [count for count in range(done + 1, end) if (earlier + count) % self._interval == 0]
 
     def validate_before_step(self) -> bool:
         """Run those validations, which see the same weights now. Return whether the training goes on."""
         fit_loop = self._trainer.fit_loop
+        if self.validations_within_next_step():
+            self._steps.draw_order()  # which may show that the step is shorter
         for count in self.validations_within_next_step():
-            self._steps.draw_order()
             self._move_to(count)
             fit_loop.epoch_loop.on_advance_end(fit_loop._data_fetcher)
             if fit_loop.epoch_loop.done:

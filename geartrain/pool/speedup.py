@@ -102,11 +102,11 @@ class SpeedupMeter:
             unknown = f"the speedup is unknown, since {name} was hardly timed alone"
             predicted = compute_seconds(record, [record.main])  # which flatters the other machines
             if predicted is None:
-                return f"{unknown} ({took})"
+                return f"{unknown} (the run took {took})"
             most = (most_rest + pauses + steps * predicted) / command_seconds
             if most < 1 - _MAX_ERROR:
                 return f"probably slower than {name} alone ({took})"
-            return f"{unknown} ({took}; probably at most {most:.1f} times as fast)"
+            return f"{unknown} (the run took {took}; probably at most {most:.1f} times as fast)"
 
         step, error = timed
         low = max(0.0, least_rest + steps * (step - error)) / command_seconds

@@ -20,8 +20,11 @@ ACCUMULATION = 3  # so an epoch's steps have 3, 3, 3 and 2 batches
 
 
 class Stream(IterableDataset):
+    def __init__(self, rows=ROWS):
+        self.rows = rows
+
     def __iter__(self):
-        return iter(range(ROWS))
+        return iter(range(self.rows))
 
 
 def fit(strategy, dataset, options, seed):
@@ -109,8 +112,18 @@ def fit(strategy, dataset, options, seed):
         (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}, 1),
         (range(ROWS), {"val_check_interval": 4, "check_val_every_n_epoch": None}, None),
         (Stream(), {"limit_train_batches": 8, "val_check_interval": 5}, 1),
+        (Stream(4 * BATCH), {"val_check_interval": 5, "check_val_every_n_epoch": None}, 1),
+        (Stream(BATCH), {"val_check_interval": 2, "check_val_every_n_epoch": None}, 1),
     ],
-    ids=["fractions", "within the first step", "across epochs", "across epochs, global generator", "stream"],
+    ids=[
+        "fractions",
+        "within the first step",
+        "across epochs",
+        "across epochs, global generator",
+        "stream",
+        "stream ends early",
+        "stream of one batch",
+    ],
 )
 def test_hooks_see_the_batches_of_the_plain_script(dataset, options, seed, tmp_path):
     pytest.importorskip("lightning")

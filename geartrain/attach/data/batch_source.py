@@ -38,11 +38,13 @@ class StepSamples:
 
     Attributes:
         next_order: In the last step of an epoch, the order of the next one. Otherwise None.
+        num_next_batches: Those of the following step, if the epoch has one.
         moved: The position that each sample had in the loader's order, if they were arranged by their lengths.
     """
 
     batches: list[Sequence[Any]]
     next_order: SampleOrder | None = None
+    num_next_batches: int | None = None
     moved: tuple[int, ...] = ()
 
     def batch_of(self, samples: Sequence[Any]) -> int:
@@ -278,7 +280,7 @@ class BatchSource:
         if not current:
             raise StrategyError(f"the loader has no batch in epoch {epoch}; check its dataset and drop_last")
         while following := read_step():
-            yield StepSamples(batches=current)
+            yield StepSamples(batches=current, num_next_batches=len(following))
             current = following
         if order is None:
             state = self.current_order()

@@ -20,6 +20,7 @@ class DrawnEpoch:
     epoch: int
     order: SampleOrder
     steps: Iterator[StepSamples]
+    num_first_batches: int
 
     def is_at(self, position: LoaderPosition) -> bool:
         """Return whether the job has settled on this epoch and order. It may have another worker's."""
@@ -34,4 +35,7 @@ def draw_epoch(source: BatchSource, position: LoaderPosition, step: int) -> None
     is_final = bool(position.order) and not position.is_between_epochs(step)
     order = position.order if is_final else position.generator_states()
     steps = source.read_epoch(position.epoch, order, is_first=step == 0)
-    position.drawn = DrawnEpoch(epoch=position.epoch, order=order, steps=itertools.chain([next(steps)], steps))
+    first = next(steps)
+    position.drawn = DrawnEpoch(
+        epoch=position.epoch, order=order, steps=itertools.chain([first], steps), num_first_batches=len(first.batches)
+    )
