@@ -32,7 +32,7 @@ MIN_GAIN = 1.25
 MIN_SAVED_SECONDS = 5.0
 """A real run does not give up exact gradients to save less than this in all."""
 
-# In `python -m benchmarks look-ahead`, the worst job needs 1.05, 1.05 and 1.13 times the steps on 2, 4 and 16 replicas.
+# In `python -m benchmarks look-ahead`, the worst job needs 1.03, 1.05 and 1.14 times the steps on 2, 4 and 16 replicas.
 _BLOCKING_EXTRA_STEPS = 0.01
 _LOOK_AHEAD_EXTRA_STEPS_PER_DOUBLING = 0.03
 
