@@ -403,7 +403,7 @@ class ShardedLoader:
         position = self._position
         is_first = self._driver.step <= position.index
         drawn, position.drawn = position.drawn, None
-        if drawn is not None and drawn.is_at(position):
+        if drawn is not None and drawn.matches(position.epoch, position.order):
             steps = drawn.steps
         elif self._driver.workers.is_alone and position.index == 0 and not (position.is_restored or is_repeated):
             position.settle_order(self._source.current_order(), self._progress.step)

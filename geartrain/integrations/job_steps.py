@@ -110,8 +110,14 @@ class JobSteps:
     def draw_order(self) -> None:
         """Call between two steps, before drawing random numbers that a plain loop draws after the next batch."""
         self._driver.end_step_if_taken()
-        if not self.has_local_data:
-            draw_epoch(self.source, self._progress.position, self._progress.step)
+        position = self._progress.position
+        step = self._progress.step
+        if self.has_local_data or position.index > 0 or position.drawn is not None:
+            return
+        position.restore_generators()
+        is_final = bool(position.order) and not position.is_between_epochs(step)
+        order = position.order if is_final else position.generator_states()
+        position.drawn = draw_epoch(self.source, position.epoch, order, is_first=step == 0)
 
     @property
     def num_next_batches(self) -> int:

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from geartrain.attach.data.batch_source import BatchSource, SampleOrder, StepSamples, order_checksum
-from geartrain.attach.data.position import LoaderPosition
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,20 +21,15 @@ class DrawnEpoch:
     steps: Iterator[StepSamples]
     num_first_batches: int
 
-    def is_at(self, position: LoaderPosition) -> bool:
-        """Return whether the job has settled on this epoch and order. It may have another worker's."""
-        return self.epoch == position.epoch and order_checksum(self.order) == order_checksum(position.order)
+    def matches(self, epoch: int, order: SampleOrder) -> bool:
+        """Return whether it is the one on which the job has settled. That may have another worker's order."""
+        return self.epoch == epoch and order_checksum(self.order) == order_checksum(order)
 
 
-def draw_epoch(source: BatchSource, position: LoaderPosition, step: int) -> None:
-    """Draw the order now, if the job's next `step` begins an epoch."""
-    if position.index > 0 or position.drawn is not None:
-        return
-    position.restore_generators()
-    is_final = bool(position.order) and not position.is_between_epochs(step)
-    order = position.order if is_final else position.generator_states()
-    steps = source.read_epoch(position.epoch, order, is_first=step == 0)
+def draw_epoch(source: BatchSource, epoch: int, order: SampleOrder, *, is_first: bool) -> DrawnEpoch:
+    """Read the epoch's first step now. The arguments are those of `BatchSource.read_epoch`."""
+    steps = source.read_epoch(epoch, order, is_first=is_first)
     first = next(steps)
-    position.drawn = DrawnEpoch(
-        epoch=position.epoch, order=order, steps=itertools.chain([first], steps), num_first_batches=len(first.batches)
+    return DrawnEpoch(
+        epoch=epoch, order=order, steps=itertools.chain([first], steps), num_first_batches=len(first.batches)
     )
