@@ -7,6 +7,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -162,12 +163,12 @@ class Reproduction(Result):
 
     def as_json(self) -> dict[str, Any]:
         """Return what `geartrain reproduce NAME --json` prints: the row, followed by everything behind it."""
-        return {**self.row(), **TypeAdapter(Reproduction).dump_python(self, mode="json")}
+        return {**self.row(), **_reproduction_adapter().dump_python(self, mode="json")}
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Reproduction:
         """Read what `as_json` returned."""
-        return TypeAdapter(cls).validate_json(text)
+        return _reproduction_adapter().validate_json(text)
 
     def files(self) -> Mapping[str, bytes]:
         return dict(zip(RESULT_FILES, (pretty_json(self.as_json()), as_csv(self.records())), strict=True))
@@ -276,3 +277,9 @@ def _line_series(plot: LinePlot, colors: dict[str, int]) -> list[LineSeries]:
         series.append(LineSeries(name=name, points=points, color=color, dash=dashes[family]))
         dashes[family] += 1
     return series
+
+
+@cache
+def _reproduction_adapter() -> TypeAdapter[Reproduction]:
+    """Building it takes far longer than reading a record."""
+    return TypeAdapter(Reproduction)

@@ -43,7 +43,8 @@ _SITE_PACKAGES_DIRS = tuple(
 _LIBRARY_DIRS = (_PACKAGE_DIR, *_TORCH_DIRS, _STDLIB_DIR, *_SITE_PACKAGES_DIRS)
 
 
-@lru_cache(maxsize=4096)
+# A launch asks about every loaded module in turn. With Transformers, a cache of a few thousand would never hit.
+@lru_cache(maxsize=2**15)
 def _resolve_filename(filename: str) -> str:
     if filename.startswith("<"):
         return filename

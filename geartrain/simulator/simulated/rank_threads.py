@@ -252,7 +252,7 @@ def configure_process_for_simulation() -> Iterator[None]:
     torch.set_num_threads(1)
     # Once glibc has freed a block this large, it keeps twice as much free memory. Otherwise each rank's heap shrinks
     # after every step, and faulting it in again took 4 % of a transformer's step.
-    torch.empty(_LARGE_BLOCK_BYTES, dtype=torch.uint8, device="cpu")
+    torch.UntypedStorage(_LARGE_BLOCK_BYTES, device="cpu")  # deterministic algorithms would fill a tensor
     try:
         with collect_garbage_less_often(GC_THRESHOLD), per_thread_group_tables():
             yield
