@@ -40,9 +40,9 @@ def private_torch_names(text: str) -> list[str]:
             elif alias.asname or isinstance(node, ast.ImportFrom):
                 names[alias.asname or alias.name] = dotted
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute):
+        if isinstance(node, ast.Attribute) and is_private(node.attr):
             dotted = ast.unparse(node)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in {"getattr", "hasattr", "setattr", "delattr"}:
+        elif is_call_of(node, {"getattr", "hasattr", "setattr", "delattr"}):
             dotted = ".".join(
                 [ast.unparse(node.args[0]), *(str(a.value) for a in node.args[1:2] if is_string_literal(a))]
             )
@@ -53,6 +53,10 @@ def private_torch_names(text: str) -> list[str]:
         if head in names and rest.replace(".", "").isidentifier() and is_private(rest.rpartition(".")[2]):
             violations.append(f"{node.lineno} {names[head]}.{rest}")
     return violations
+
+
+def is_call_of(node: ast.AST, names: set[str]) -> bool:
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in names
 
 
 def is_string_literal(node: ast.expr) -> bool:
@@ -103,7 +107,7 @@ def foreign_attributes(text: str) -> list[tuple[int, str]]:
         if isinstance(node, ast.Attribute):
             owner = node.value
             name = node.attr
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in {"getattr", "hasattr", "setattr"}:
+        elif is_call_of(node, {"getattr", "hasattr", "setattr"}):
             if not is_string_literal(node.args[1]):
                 continue
             owner = node.args[0]

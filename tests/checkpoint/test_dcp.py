@@ -23,8 +23,8 @@ from geartrain.checkpoint.files import latest_checkpoint
 from geartrain.checkpoint.serialization import RebuiltTensor
 from geartrain.common.errors import ConfigurationError, OutputError
 from tests.checkpoint.parts import scalar
+from tests.conformance.resuming import train
 from tests.conformance.tasks import CurveFitTask
-from tests.conformance.test_resume import train
 from tests.trainer.loops import run
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

@@ -4,25 +4,18 @@ import itertools
 import math
 import os
 import statistics
-from dataclasses import replace
 
 import pytest
 import torch
-from torch import nn
 
 from geartrain.checkpoint.files import (
     latest_checkpoint,
     list_checkpoints,
-    merge_earlier_logs,
     read_checkpoint_metadata,
 )
 from geartrain.checkpoint.manager import CheckpointConfig, read_rank_state
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.written_files import RECORD_FILE
-from geartrain.core.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.simulator.cluster.overrides import NodeOverride, Overrides
-from geartrain.simulator.compute.models import Roofline
-from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
@@ -36,42 +29,15 @@ from tests.conformance.cases import (
     variant_cases,
     variants_for_check,
 )
-from tests.conformance.harness import CLUSTER, op_without_id, with_resolved_strategy
+from tests.conformance.harness import CLUSTER
+from tests.conformance.resuming import ENGINE, DropoutTask, history, train
 from tests.conformance.tasks import CurveFitTask
 from tests.tiers import matrix_case
-
-ENGINE = SimulatedEngine(Roofline())
-JITTERY = CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node="all", jitter=0.2),))})
 
 
 @pytest.fixture(autouse=True)
 def no_waiting_for_the_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-
-
-class DropoutTask(CurveFitTask):
-    """Draws random numbers in every step."""
-
-    def build_model(self, seed):
-        model = super().build_model(seed)
-        return nn.Sequential(model[0], nn.Dropout(0.2), *model[1:])
-
-    def split_points(self):
-        return ("0", "1", "2", "3")
-
-
-def train(text, folder, steps, *, workers, resume=None, engine=ENGINE, task=None, every=2):
-    strategy, saved = parse(text), read_checkpoint_metadata(resume) if resume else None
-    main = Trainer(
-        strategy=strategy,
-        task=task or CurveFitTask(),
-        steps=steps,
-        batch=12,
-        checkpoints=CheckpointConfig(folder=folder, every=every, resume=resume),
-    )
-    services = strategy.roles(workers).services
-    main = with_resolved_strategy(main, JITTERY, workers)
-    return merge_earlier_logs(engine.run(main, JITTERY, workers=workers, services=services), saved)[0]
 
 
 def weights(folder):
@@ -86,14 +52,6 @@ def tensors(state):
     if isinstance(state, dict):
         return [tensor for value in state.values() for tensor in tensors(value)]
     return [tensor for value in state for tensor in tensors(value)] if isinstance(state, list | tuple) else []
-
-
-def history(record):
-    """Return the results, timings, ops (without ids) and link traffic of a run, for exact comparison."""
-    kept = [result and replace(result, resumed_from_step=None) for result in record.results]
-    ranks = [(rank.total, rank.steps) for rank in compute_run_time_breakdown(record).ranks]
-    ops = [sorted(map(op_without_id, log.ops)) for log in record.logs]
-    return kept, ranks, ops, record.link_bytes
 
 
 REPEATABLE_VARIANTS = [text for text in variants_for_check("resume") if check_applies(parse(text).name, "same_history")]

@@ -44,5 +44,6 @@ def _unfreeze_for_triton():
 
 
 if __name__ == "sitecustomize":
+    gc.set_threshold(10_000)  # for all other imports, as in tests/heap.py
     sys.meta_path.insert(sys.meta_path.index(PathFinder), LargeModuleFinder())
     atexit.register(_unfreeze_for_triton)

@@ -18,6 +18,8 @@ PATIENCE = 200
 PROGRAM = """
 import sys
 from geartrain.cli.main import main
+from geartrain.cli.startup import import_nats_client
+import_nats_client()
 from geartrain.pool import machine
 machine.FIRST_BACKOFF_SECONDS = 1.0
 try:

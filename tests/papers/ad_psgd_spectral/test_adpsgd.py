@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.checkpoint.files import latest_checkpoint
 from geartrain.comm.averaging import gossip_graphs
 from geartrain.comm.averaging.mixing import Mixing
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
@@ -29,9 +30,9 @@ from geartrain.tasks.digits import Digits
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, train
+from tests.conformance.resuming import DropoutTask, history
+from tests.conformance.resuming import train as train_saved
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
-from tests.conformance.test_resume import DropoutTask, history, latest_checkpoint
-from tests.conformance.test_resume import train as train_saved
 
 NODES_OF_8 = load_cluster("v100x8-25g")
 GRAPHS = ("ring", "random_ring", "exponential", "uniform")

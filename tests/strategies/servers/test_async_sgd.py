@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from geartrain.checkpoint.files import latest_checkpoint
 from geartrain.common.errors import NonFiniteLossError, RankFailed, StrategyError
 from geartrain.core.task.batch import Batch
 from geartrain.core.task.definition import Task
@@ -27,9 +28,9 @@ from geartrain.strategies import parse
 from geartrain.strategies.servers import asynchronous
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance import harness
+from tests.conformance.resuming import DropoutTask, history
+from tests.conformance.resuming import train as train_saved
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
-from tests.conformance.test_resume import DropoutTask, history, latest_checkpoint
-from tests.conformance.test_resume import train as train_saved
 from tests.strategies import quadratic
 from tests.strategies.crashing_task import CrashingTask
 
