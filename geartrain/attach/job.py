@@ -139,6 +139,10 @@ class AttachedJob:
             coupled_loss=_checked_coupled_loss(coupled_loss),
         )
         self.driver.dispatcher.guard.require_batches()
+        if self.elastic is not None and self.ctx.num_workers == 1 and not (local or self.step_hooks.owns_step):
+            from geartrain.attach.data.sampler_probe import check_order_can_be_shared
+
+            self.driver.shielded(lambda: check_order_can_be_shared(source, self._progress.model))
         for scheduler in self._progress.schedules.schedulers:
             if hasattr(scheduler, "split_batches"):  # Accelerate's would otherwise step once for each process
                 scheduler.split_batches = True

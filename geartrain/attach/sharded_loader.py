@@ -434,6 +434,7 @@ class ShardedLoader:
             self._position.move_to(self._position.epoch, self._position.index + 1)
             self._unfinished_epoch = self._position.epoch
         else:
+            self._source.end_epoch(samples)
             self._position.start_next_epoch(samples.next_order)
             self._unfinished_epoch = None
 

@@ -227,7 +227,7 @@ class StepDriver:
 
             self._begin_own_noise(data, begins_epoch=is_first)
             is_first = False
-            self._shielded(self.dispatcher.shield.check)  # the node may have lost its job
+            self.shielded(self.dispatcher.shield.check)  # the node may have lost its job
             if not self.progress.plan.is_under_library:  # which counts an item as a step, and so asks by itself
                 yield from self.provider.make_up_lost_shares(load_past)
             work, item = load(step.share)
@@ -314,7 +314,7 @@ class StepDriver:
         if self.division is not None:
             self.division.end_body()
 
-    def _shielded(self, action: Callable[[], None]) -> None:
+    def shielded(self, action: Callable[[], None]) -> None:
         """Run something that only sharing needs, outside of the script's passes."""
         shield = self.dispatcher.shield
         if not shield.is_down:
@@ -401,11 +401,11 @@ class StepDriver:
             self._end_step()
 
     def _end_step(self) -> None:
-        self._shielded(self.dispatcher.end_iteration)
+        self.shielded(self.dispatcher.end_iteration)
         step = self.progress.end_step()
         if self._noise is not None:
             self._noise.end_step()
-        self._shielded(lambda: self.provider.end_step(step, self.observer.save_before_exit))
+        self.shielded(lambda: self.provider.end_step(step, self.observer.save_before_exit))
 
     def planned_share(self, steps_ahead: int) -> BatchShare:
         """Return the share that the step `steps_ahead` after the open one will have, as far as that is known."""
@@ -539,7 +539,7 @@ class StepDriver:
         if self.dispatcher.step_hooks.pace is not None:
             self.progress.schedules.check_all_attached("with period_seconds, a slow worker skips steps")
         if self.ctx.node_role.is_elastic:
-            self._shielded(
+            self.shielded(
                 lambda: self.progress.schedules.check_all_attached("a node that joins skips the earlier steps")
             )
 
@@ -586,7 +586,7 @@ class StepDriver:
             )
         self.observer.finish(is_complete=self.provider.is_complete)
         if self.dispatcher.step_hooks.has_one_model:
-            self._shielded(self.provider.finish)
+            self.shielded(self.provider.finish)
         elif not self.dispatcher.shield.is_down:  # an error may leave half an average
             self.provider.finish()
 

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
 from geartrain.attach.alone import continue_alone, release_other_machines, say_why_alone
+from geartrain.attach.data.sampler_probe import check_order_can_be_shared
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
 from geartrain.attach.pool_script import is_left_alone
@@ -264,6 +265,8 @@ class GeartrainStrategy(MpsCapableStrategy):
             coupled_loss=self._coupled_loss,
             counts_batches=True,
         )
+        if _validates_within_epochs(self.lightning_module.trainer) and self.world_size == 1 and not self._local_data:
+            check_order_can_be_shared(job_steps.source, self.lightning_module)
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
         return StepsAsLoader(
@@ -556,6 +559,11 @@ class GeartrainStrategy(MpsCapableStrategy):
 
 def _no_checkpoint(*args: Any, **options: Any) -> None:
     """Stands in for the methods with which Lightning finds and reads a checkpoint."""
+
+
+def _validates_within_epochs(trainer: Any) -> bool:
+    interval = trainer.val_check_interval  # the integer 1 means every batch
+    return bool(trainer.enable_validation) and not (isinstance(interval, float) and interval == 1.0)
 
 
 def _ends_epoch(trainer: Any) -> bool:

@@ -18,6 +18,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
 from geartrain.attach.alone import continue_alone
+from geartrain.attach.data.sampler_probe import check_order_can_be_shared
 from geartrain.attach.elastic.main_script import LoopEvaluation
 from geartrain.attach.init import script_node
 from geartrain.attach.job import AttachedJob
@@ -357,6 +358,8 @@ class GeartrainTrainer(Trainer):
                 local_data=self._local_data,
                 coupled_loss=self._coupled_loss,
             )
+            if self.args.eval_strategy == "steps" and not self._local_data:
+                check_order_can_be_shared(job_steps.source, self.model)
         except Exception as error:
             continue_alone(error)
             return loader

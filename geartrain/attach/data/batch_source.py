@@ -39,12 +39,14 @@ class StepSamples:
     Attributes:
         next_order: In the last step of an epoch, the order of the next one. Otherwise None.
         num_next_batches: Those of the following step, if the epoch has one.
+        has_last_draw: Whether the sampler drew numbers when it ran out, which `BatchSource.end_epoch` repeats.
         moved: The position that each sample had in the loader's order, if they were arranged by their lengths.
     """
 
     batches: list[Sequence[Any]]
     next_order: SampleOrder | None = None
     num_next_batches: int | None = None
+    has_last_draw: bool = False
     moved: tuple[int, ...] = ()
 
     def batch_of(self, samples: Sequence[Any]) -> int:
@@ -267,37 +269,53 @@ class BatchSource:
             state = [*order, *state[len(order) : self._num_seeding_generators]]
         seeds = itertools.count(order_checksum(state))
 
-        quiet_steps = self._steps_without_draws()
+        is_usual = self.has_usual_sampler
+        # Isolating the generators is slow.
+        quiet_steps = range(1, (self.num_batches or 0) // self.batches_per_step - 1 if is_usual else 0)
         numbers = itertools.count()
 
         def read_step() -> list[Sequence[Any]]:
-            if order is None or next(numbers) in quiet_steps:
+            number = next(numbers)
+            if order is None or number in quiet_steps:
                 return list(itertools.islice(batches, self.batches_per_step))
-            with self.reading_in(state, next(seeds)):
+            with (self._using if is_usual and number > 0 else self.reading_in)(state, next(seeds)):
                 return list(itertools.islice(batches, self.batches_per_step))
 
         current = read_step()
         if not current:
             raise StrategyError(f"the loader has no batch in epoch {epoch}; check its dataset and drop_last")
+        shuffled = order_checksum(state)
         while following := read_step():
             yield StepSamples(batches=current, num_next_batches=len(following))
             current = following
+        has_last_draw = is_usual and order_checksum(state) != shuffled
         if order is None:
             state = self.current_order()
         elif len(state) < len(self.generators):  # all nodes must make the same guess
             state += self.seeded_order(0)[len(state) :]
-        yield StepSamples(batches=current, next_order=state)
+        yield StepSamples(batches=current, next_order=state, has_last_draw=has_last_draw)
 
-    def _steps_without_draws(self) -> range:
-        """PyTorch's usual samplers draw only at the ends of an epoch. Isolating the generators is slow."""
+    def end_epoch(self, last: StepSamples) -> None:
+        """Draw the spare permutation with which a `RandomSampler` ends, as an evaluation may have used its generator.
+
+        The next epoch's order depends only on how many numbers both have drawn.
+        """
+        if not last.has_last_draw or last.next_order is None:
+            return
+        generator = self._sampler.generator
+        has_drawn = torch.equal(generator.get_state(), last.next_order[self.generators.index(generator)].cpu())
+        if not has_drawn:  # otherwise a plain loader has, or the process that wrote a checkpoint
+            torch.randperm(len(self._sampler), generator=generator, device="cpu")
+
+    @property
+    def has_usual_sampler(self) -> bool:
+        """Whether it is one of those of PyTorch that draw random numbers only at the ends of an epoch."""
         own = self._sampler
         seedable = getattr(sys.modules.get("accelerate.data_loader"), "SeedableRandomSampler", RandomSampler)
         is_random = type(own) in (RandomSampler, seedable)  # the Trainer has the latter
         is_shuffled = is_random and not own.replacement and len(own) == len(own.data_source)
         is_known = is_shuffled or type(own) in (SequentialSampler, WeightedRandomSampler)
-        if self.is_stream or type(self._batch_sampler) is not BatchSampler or not is_known:
-            return range(0)
-        return range(1, (self.num_batches or 0) // self.batches_per_step - 1)
+        return is_known and type(self._batch_sampler) is BatchSampler and not self.is_stream
 
     def first_steps(self) -> Iterator[list[Sequence[Any]]]:
         """Yield the global batches of steps without end, for a test. The job's own order does not depend on that."""

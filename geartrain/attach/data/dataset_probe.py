@@ -20,12 +20,17 @@ def examine_dataset(function: Callable[[Any], _T], dataset: Any, loader: DataLoa
     """Return `function(dataset)`."""
     if loader is None or loader.num_workers == 0:
         return function(dataset)
+    return call_in_worker(function, dataset, timeout=loader.timeout, context=loader.multiprocessing_context)
+
+
+def call_in_worker(function: Callable[[Any], _T], argument: Any, *, timeout: float, context: Any) -> _T:
+    """Return `function(argument)`, from a new process. `timeout` and `context` are as in a `DataLoader`."""
     [[result]] = DataLoader(
-        cast(Any, _Call(function, dataset)),
+        cast(Any, _Call(function, argument)),
         collate_fn=list,
         num_workers=1,
-        timeout=loader.timeout,
-        multiprocessing_context=loader.multiprocessing_context,
+        timeout=timeout,
+        multiprocessing_context=context,
         generator=torch.Generator(),  # so that the script's random numbers stay as they are
     )
     return cast(_T, result)
@@ -36,10 +41,10 @@ class _Call:
     """A dataset whose only sample is the result."""
 
     function: Callable[[Any], Any]
-    dataset: Any
+    argument: Any
 
     def __len__(self) -> int:
         return 1
 
     def __getitem__(self, index: int) -> Any:
-        return self.function(self.dataset)
+        return self.function(self.argument)

@@ -21,6 +21,7 @@ from torch import Tensor
 from geartrain.attach.alone import continue_alone, refuse_sharing, say_why_alone
 from geartrain.attach.attach import resolve_strategy
 from geartrain.attach.data.batch_source import BatchSource, order_checksum
+from geartrain.attach.data.sampler_probe import check_order_can_be_shared
 from geartrain.attach.pool_script import has_open_job, is_started_by_join
 from geartrain.attach.registry import ATTACHED_LOOPS
 from geartrain.common.errors import StrategyError
@@ -293,6 +294,7 @@ def _check_can_share(loop: ObservedLoop) -> None:
         )
     if getattr(loop.loader, "use_stateful_dataloader", False):
         raise StrategyError("a stateful loader would save a wrong position.\n  resume with skip_first_batches")
+    check_order_can_be_shared(BatchSource(loop.loader, 1), loop.model)
 
 
 def _num_skipped(loader: Any) -> int:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
-from geartrain.checkpoint.resharding import reshard_exchange_state
 from geartrain.common.errors import StrategyError
 from geartrain.core.context import Context
 from geartrain.core.hooks import NoOpHooks, StepHooks, TrainingLoop
@@ -170,6 +169,8 @@ class LocalSGD(LocalStepOptions):
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         """Keep this worker's replica, and redistribute the residuals so that their sum stays the same."""
+        from geartrain.checkpoint.resharding import reshard_exchange_state
+
         state = dict(super().reshard_state(states, rank, num_workers))
         if state["hooks"]:
             exchange = reshard_exchange_state(states, rank, num_workers)["hooks"]
