@@ -50,7 +50,7 @@ def check_order_can_be_shared(source: BatchSource, model: nn.Module) -> None:
 def _draws_within_epoch(source: BatchSource) -> bool:
     sys.stdout = sys.stderr = io.StringIO()  # the sampler may print
     generators = {torch.default_generator, source.loader.generator or torch.default_generator}
-    batches = iter(source.loader.batch_sampler)  # type: ignore[arg-type]
+    batches = iter(source.loader.batch_sampler)
     next(batches, None)
     states = {generator: generator.get_state() for generator in generators}
     deadline = time.monotonic() + _MAX_SECONDS
