@@ -4,6 +4,8 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
+
 from geartrain.auto.layout_search.base import LayoutSearch
 from geartrain.auto.strategy import Auto
 from geartrain.core.context import Context
@@ -92,6 +94,32 @@ def resume(engine: Engine, strategy: Strategy, task: Task, workers: int, *, step
     """Continue training from the states in an earlier result of `train`."""
     main = StepRunner(strategy, task, steps, 8, tuple(result["state"] for result in saved))
     return run(engine, main, workers).results
+
+
+def assert_resumes_from_any_step(
+    engine: Engine, strategy: Strategy, task: Task, workers: int, *, steps: int, cluster: Cluster = CLUSTER
+) -> None:
+    """Assert that a run ends with the same weights, wherever it is interrupted once. This takes `steps` runs."""
+    whole = run(engine, StepRunner(strategy, task, steps, 8), workers, cluster=cluster).results
+    for before in range(1, steps):
+        saved = run(engine, StepRunner(strategy, task, before, 8), workers, cluster=cluster).results
+        main = StepRunner(strategy, task, steps - before, 8, tuple(result["state"] for result in saved))
+        for result, full in zip(run(engine, main, workers, cluster=cluster).results, whole, strict=True):
+            assert all(map(torch.equal, result["weights"], full["weights"])), before
+
+
+def assert_resumes_after_every_step(
+    engine: Engine, strategy: Strategy, task: Task, workers: int, *, steps: int, cluster: Cluster = CLUSTER
+) -> None:
+    """Assert that new workers for every step, each with the last one's state, train like an uninterrupted run."""
+    whole = run(engine, StepRunner(strategy, task, steps, 8), workers, cluster=cluster).results
+    states = None
+    for step in range(steps):
+        results = run(engine, StepRunner(strategy, task, 1, 8, states), workers, cluster=cluster).results
+        assert [result["losses"] for result in results] == [[full["losses"][step]] for full in whole], step
+        states = tuple(result["state"] for result in results)
+    for result, full in zip(results, whole, strict=True):
+        assert all(map(torch.equal, result["weights"], full["weights"]))
 
 
 def plain_loop(task: Task, *, steps: int, batch: int) -> list[Any]:

@@ -18,10 +18,17 @@ from geartrain.simulator.engine import RealEngineAdapter
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.trainer.loop.trainer import Trainer
-from tests.conformance.harness import StepRunner, run, train
+from tests.conformance.harness import (
+    StepRunner,
+    assert_resumes_after_every_step,
+    assert_resumes_from_any_step,
+    run,
+    train,
+)
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory, target
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
+from tests.tiers import slow
 from tests.trainer.loops import CLUSTER
 
 ALL = [
@@ -256,18 +263,11 @@ def test_real_processes_start_from_the_weights_of_the_first():
 
 
 @pytest.mark.extended
-def test_counters_survive_a_restart_in_mid_period():
+@pytest.mark.parametrize("text", [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"])
+@pytest.mark.parametrize("assert_resumes", [assert_resumes_after_every_step, slow(assert_resumes_from_any_step)])
+def test_counters_survive_a_restart_in_mid_period(text, assert_resumes):
     """Saved after every number of steps: averages come when they would have come."""
-    for text in [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"]:
-        strategy = parse(text)
-        task = CurveFitTask()
-        whole = train(SimulatedEngine(), strategy, task, 2, steps=9)
-        for before in range(1, 9):
-            saved = train(SimulatedEngine(), strategy, task, 2, steps=before)
-            states = tuple(result["state"] for result in saved)
-            rest = run(SimulatedEngine(), StepRunner(strategy, task, 9 - before, 8, states), 2).results
-            for actual, full in zip(rest, whole, strict=True):
-                assert all(map(torch.equal, actual["weights"], full["weights"])), (text, before)
+    assert_resumes(SimulatedEngine(), parse(text), CurveFitTask(), 2, steps=9)
 
 
 @dataclass(frozen=True)
