@@ -54,11 +54,12 @@ STRATEGIES = {
 }
 """The number of workers for each strategy."""
 
-WAYS_TO_SPLIT = ("fsdp", "tensor_parallel", "pipeline")
-"""One strategy for each way to take a model apart. CI runs the others only on Llama, and no presets."""
-
-ONE_PER_FAMILY = ("llama", "mixtral", "bert", "t5", "vit", "timm/convnext_tiny")
-"""CI splits these in every way. It tests the other models with tensor parallelism, which depends most on the layers."""
+SPLITS_IN_CI = {
+    "mixtral": ("fsdp", "tensor_parallel"),  # experts
+    "t5": ("pipeline",),  # two stacks of blocks; `bart` covers tensor parallelism of cross-attention
+    "timm/convnext_tiny": ("fsdp", "tensor_parallel", "pipeline"),
+}
+"""CI runs all strategies but the presets on Llama. Unlisted models get tensor parallelism."""
 
 
 @functools.cache
@@ -115,9 +116,7 @@ def write_table(table):
 def runs_in_ci(name, strategy):
     if name == "llama":
         return not is_preset(strategy)
-    if name in ONE_PER_FAMILY:
-        return strategy.startswith(WAYS_TO_SPLIT)
-    return strategy.startswith("tensor_parallel")
+    return strategy.startswith(SPLITS_IN_CI.get(name, "tensor_parallel"))
 
 
 def case(name, strategy):

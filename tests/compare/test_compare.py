@@ -9,6 +9,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.reports.verdict_text import render_verdict
 from tests.graphs import tiny_graph_task
 from tests.sparse_tasks import tiny_linear_task
+from tests.tiers import matrix_case
 
 WORKLOAD_CASES = [
     {"workload": "resnet50", "cluster": "ethernet-10g", "strategies": "ddp", "workers": 2},
@@ -33,10 +34,18 @@ TASK_CASES = [
 
 
 @pytest.mark.extended
+# CI asks every question with the default compute model, and one about a workload and a task with the roofline.
 @pytest.mark.parametrize(
-    ("question", "close"), [*((one, 1e-8) for one in WORKLOAD_CASES), *((one, 1e-3) for one in TASK_CASES)]
+    ("compute", "question", "close"),
+    [
+        matrix_case(
+            compute, question, close, in_ci=compute is None or question["strategies"] in ("dear", "ddp:exchange=ring")
+        )
+        for compute in (None, "roofline")
+        for questions, close in [(WORKLOAD_CASES, 1e-8), (TASK_CASES, 1e-3)]
+        for question in questions
+    ],
 )
-@pytest.mark.parametrize("compute", [None, "roofline"])
 def test_predict_and_compare_give_the_same_step_time(question, close, compute):
     """For a task, `compare` runs every op, while `predict` knows only those of the traced step."""
     question = {"compute": compute, **question}
@@ -50,9 +59,14 @@ def test_predict_and_compare_give_the_same_step_time(question, close, compute):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("batch", [8, 128], ids=["small steps", "large steps"])
+# CI runs every strategy with small steps, in which the cost of launching kernels weighs most.
 @pytest.mark.parametrize(
-    "strategy", ["ddp", "fsdp", "dear", "powersgd:offload_state=false", "spp", "parallel:framework=nanotron"]
+    ("strategy", "batch"),
+    [
+        matrix_case(strategy, batch, in_ci=batch == 8 or strategy == "ddp")
+        for strategy in ("ddp", "fsdp", "dear", "powersgd:offload_state=false", "spp", "parallel:framework=nanotron")
+        for batch in (8, 128)
+    ],
 )
 def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch):
     question = {

@@ -14,6 +14,7 @@ from geartrain.simulator.cluster.files import dump_cluster, load_cluster, parse_
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.compare.test_targets import compare
 from tests.conformance.cases import SPECIALIZED_TASKS
+from tests.tiers import slow
 
 FAST = "ethernet-100g"
 SLOW = "ethernet-10m"
@@ -51,7 +52,7 @@ def test_every_strategy_gives_the_result_of_a_full_run(strategy, clusters, tmp_p
         ("ddp", {"count_evaluation": True}),
         ("top_k", {"target_loss": None}),
         ("fsdp", {}),  # its evaluations communicate, and so pause for a time that depends on the network
-        ("pipeline", {}),
+        slow("pipeline", {}),
         ("local_sgd:period=5", {"steps": 4, "target_loss": 1.02}),  # only the final average is evaluated
     ],
 )

@@ -54,8 +54,8 @@ def load_model(result):
     return model
 
 
-IN_CI = (*FAMILY_STRATEGIES, "single", "auto", "tensor_parallel", "fedavg", "adpsgd", "pipe_sgd", "adascale", "gear")
-"""One strategy for each place where the model lives, and for each effect on training."""
+IN_CI = (*FAMILY_STRATEGIES, "gear")
+"""One strategy for each place where the model lives."""
 
 
 @pytest.mark.extended
@@ -72,7 +72,10 @@ def test_model_that_reached_the_target_meets_it_in_plain_pytorch(strategy, tmp_p
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", SPECIALIZED_TASKS)
+# CI takes one model that is replicated, and one that is split between the workers.
+@pytest.mark.parametrize(
+    "strategy", [matrix_case(name, in_ci=name in ("distgnn", "hybridsgd")) for name in SPECIALIZED_TASKS]
+)
 def test_specialized_model_that_reached_the_target_meets_it(strategy, tmp_path):
     task = SPECIALIZED_TASKS[strategy]()
     model = task.build_model(0).eval()

@@ -264,17 +264,17 @@ SIMULATED = SimulatedEngine()
 
 
 FAMILY_STRATEGIES = ("ddp", "top_k", "diloco", "dpsgd", "parameter_server", "async_sgd", "fsdp", "pipeline")
-"""One strategy for each way of synchronizing. `make test` runs the costly checks on these, and CI on all strategies."""
+"""One strategy for each way of synchronizing. Checks that are too costly for all strategies run on these."""
+
+
+def one_per_strategy(texts) -> dict[str, str]:
+    """Return, by name, the variant of each strategy that sets the most options, since those add state."""
+    return {text.partition(":")[0]: text for text in sorted(texts, key=lambda text: text.count("="))}
 
 
 def one_per_family(texts):
-    """Return the variant of each of the `FAMILY_STRATEGIES` that sets the most options, since those add state."""
-    by_name = {}
-    for text in sorted(texts, key=lambda text: text.count("=")):
-        name = text.partition(":")[0]
-        if name in FAMILY_STRATEGIES:
-            by_name[name] = text
-    return list(by_name.values())
+    """Return the variant of each of the `FAMILY_STRATEGIES` that sets the most options."""
+    return [text for name, text in one_per_strategy(texts).items() if name in FAMILY_STRATEGIES]
 
 
 LAYOUT_PRESETS = {"hsdp", "zero1", "zero2", "zero3", "megatron", "dt_fm", "galvatron", "osdp", "paro"}
@@ -293,6 +293,12 @@ def is_preset(text: str) -> bool:
 def trainer_cases(texts) -> list:
     """Return the cases of a test of the trainer with each strategy. CI leaves the `PRESETS` to `make soak`."""
     return [matrix_case(text, in_ci=not is_preset(text)) for text in texts]
+
+
+def strategy_cases(texts: list[str]) -> list:
+    """Return the cases of a test that hardly depends on options. CI runs `one_per_strategy`, without the `PRESETS`."""
+    in_ci = one_per_strategy(texts).values()
+    return [matrix_case(text, in_ci=text in in_ci and not is_preset(text)) for text in texts]
 
 
 def family_cases(texts) -> list:

@@ -32,11 +32,14 @@ from tests.conformance.cases import (
     equivalence_cases,
     family_cases,
     integer_task,
+    is_preset,
     one_per_family,
+    one_per_strategy,
     real_engine,
+    strategy_cases,
     strategy_variants,
     supports_worker_count,
-    variant_cases,
+    trainer_cases,
     variant_worker_cases,
     variants_for_check,
 )
@@ -135,8 +138,8 @@ def equivalence_id(value):
 
 
 def equivalence_case(limit, workers):
-    """CI runs every equivalence on two workers or its own count, and one strategy per family on the others too."""
-    in_ci = workers in (2, limit.num_workers) or limit.special_case.name in FAMILY_STRATEGIES
+    """CI runs every equivalence on two workers or its own count, and those of `ddp` and `diloco` on all counts."""
+    in_ci = workers in (2, limit.num_workers) or limit.special_case.name in ("ddp", "diloco")
     return matrix_case(limit, workers, in_ci=in_ci)
 
 
@@ -177,7 +180,7 @@ LOCKSTEP_VARIANTS = [
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", [text for text in LOCKSTEP_VARIANTS if text in FIRST_VARIANTS])
+@pytest.mark.parametrize("text", trainer_cases(text for text in LOCKSTEP_VARIANTS if text in FIRST_VARIANTS))
 def test_traffic_matches_analytical_model_with_multiple_nics(text):
     """Uses eight devices on one node and two on the next."""
     assert_passed(
@@ -194,13 +197,13 @@ def test_three_ranks_agree_with_one_process(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variant_cases(variants_for_check("several_workers", 16)))
+@pytest.mark.parametrize("text", strategy_cases(variants_for_check("several_workers", 16)))
 def test_more_ranks_than_elements_in_some_tensors(text):
     assert_passed(checks(integer_task(parse(text)), 16, steps=1, batch=16).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variant_cases(variants_for_check("one_process", 3)))
+@pytest.mark.parametrize("text", strategy_cases(variants_for_check("one_process", 3)))
 @pytest.mark.parametrize(
     ("dtype", "tolerance"),
     # Twenty steps of sums in another order; Adam divides by the root of small second moments, which enlarges it.
@@ -228,14 +231,25 @@ def test_resuming_from_state_dict_matches_uninterrupted(text):
     assert_passed(checks(CurveFitTask(), 2).check_resume(parse(text)))
 
 
+def awkward_cases():
+    """CI runs one variant of each strategy but the presets on three workers, and one per family on the other counts."""
+    in_ci = {
+        (text, count)
+        for count in (1, 2, 3)
+        for name, text in one_per_strategy(variants_for_check("awkward_parameters", count)).items()
+        if name in FAMILY_STRATEGIES or (count == 3 and not is_preset(name))
+    }
+    return [matrix_case(*cell, in_ci=cell in in_ci) for cell in variant_worker_cases("awkward_parameters", 1, 2, 3)]
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize(("text", "workers"), worker_cases("awkward_parameters", 1, 2, 3))
+@pytest.mark.parametrize(("text", "workers"), awkward_cases())
 def test_unused_frozen_and_tied_parameters(text, workers):
     assert_passed(checks(integer_task(parse(text), awkward=True), workers).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", variants_for_check("hooks_gone"))
+@pytest.mark.parametrize("text", strategy_cases(variants_for_check("hooks_gone")))
 def test_close_removes_hooks_and_gradients(text):
     workers = 2 if supports_worker_count(parse(text), 2) else 1
     for result in train(SIMULATED, parse(text), integer_task(parse(text), awkward=True), workers):
@@ -264,7 +278,7 @@ def test_meta_tensors_take_the_same_time_and_bytes(text):
 
 
 @pytest.mark.extended_unless(text=one_per_family(variants_for_check("not_finite", 3)))
-@pytest.mark.parametrize("text", variants_for_check("not_finite", 3))
+@pytest.mark.parametrize("text", strategy_cases(variants_for_check("not_finite", 3)))
 def test_nonfinite_loss_stops_all_workers_in_same_step(text):
     ends = {}
 
@@ -294,12 +308,8 @@ CONVERGENCE_STRATEGIES = [
 """Strategies to check for convergence. Exact ones match `ddp`, as tested above."""
 
 
-def is_from_paper(name):
-    return STRATEGY_REGISTRY[name].kind.__module__.startswith("geartrain.papers.")
-
-
 @pytest.mark.extended
-@pytest.mark.parametrize("name", [matrix_case(name, in_ci=not is_from_paper(name)) for name in CONVERGENCE_STRATEGIES])
+@pytest.mark.parametrize("name", family_cases(CONVERGENCE_STRATEGIES))
 def test_digits_converges(name):
     """In CI, a paper's strategy must give the recorded results of its experiment instead."""
     text = strategy_variants(name)[0]

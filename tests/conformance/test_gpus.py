@@ -8,7 +8,7 @@ from geartrain.comm.collectives.background import BackgroundCollectives
 from geartrain.core.task.batch import Batch
 from geartrain.runtime.real.logging_process_group import RecordingGroup
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from tests.conformance.cases import LAYOUT_PRESETS
+from tests.conformance.cases import FAMILY_STRATEGIES, is_preset
 from tests.conformance.gpu_runs import (
     nccl_threads,
     run_attached,
@@ -57,6 +57,16 @@ READ_THE_DEVICE = {
 }
 """The other strategies that make the host wait in a step, to read a value or the clock."""
 
+TRAINED_IN_CI = {
+    *FAMILY_STRATEGIES,
+    "tensor_parallel",
+    "adpsgd",  # sends through the host
+    "dear",  # communicates during the next forward pass
+    "gear",  # has uneven stages
+    "neighbor_sampling",  # has a task of its own, and reads the device
+}
+"""The strategies that CI runs under the trainer. It attaches `ddp` and the other attachable ones, except presets."""
+
 
 def assert_gpu_matches_cpu(run, text, workers=2):
     """Return the ranks' reports. The fixture itself fails on races and on device mismatches."""
@@ -85,7 +95,7 @@ def assert_nccl_carries_messages(ranks):
 
 
 @pytest.mark.extended_unless(name=["ddp", "fsdp"])
-@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name not in LAYOUT_PRESETS) for name in NAMES])
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name in TRAINED_IN_CI) for name in NAMES])
 def test_strategy_trains_as_on_the_cpu_and_follows_the_rules_of_gpus(name):
     ranks = assert_gpu_matches_cpu(run_train, name)
     assert not unmatched_messages(nccl_threads(ranks)), "it needs NCCL to buffer messages"
@@ -193,7 +203,10 @@ def test_layouts_of_four_workers(text):
 @pytest.mark.parametrize(
     "text",
     [
-        *filter(is_attachable, NAMES),
+        *(
+            matrix_case(name, in_ci=name == "ddp" or not (name in TRAINED_IN_CI or is_preset(name)))
+            for name in filter(is_attachable, NAMES)
+        ),
         "single",
         "ddp:exchange=ring",
         "ddp:delay=1",

@@ -21,6 +21,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import (
     FAMILY_STRATEGIES,
     check_applies,
+    is_preset,
     one_per_family,
     real_engine,
     strategy_variants,
@@ -57,15 +58,25 @@ def tensors(state):
 REPEATABLE_VARIANTS = [text for text in variants_for_check("resume") if check_applies(parse(text).name, "same_history")]
 
 
+def steps_before_checkpoint(text):
+    """A method with a warm-up and a period must exchange before the checkpoint and after it, or lost state is moot.
+
+    The others have all of their state after a step or two.
+    """
+    strategy = parse(text)
+    adapts_over_steps = strategy.name in ("mg_wfbp", "sasg") or "tune=true" in text
+    return 3 if strategy.effect in ("exact", "lossy") and not adapts_over_steps else 7
+
+
 @pytest.mark.extended_unless(text=one_per_family(REPEATABLE_VARIANTS))
 @pytest.mark.parametrize("text", variant_cases(REPEATABLE_VARIANTS))
 def test_resumed_run_matches_uninterrupted(text, tmp_path):
-    """A method with a warm-up and a period must exchange before the checkpoint and after it, or lost state is moot."""
+    half = steps_before_checkpoint(text)
     workers = 3 if supports_worker_count(parse(text), 3) else 1
-    how = {"workers": workers, "task": DropoutTask(), "every": 7}
-    whole = train(text, tmp_path / "whole", 14, **how)
-    resumed = train(text, tmp_path / "resumed", 14, **how, resume=list_checkpoints(tmp_path / "whole")[0])
-    assert resumed.results[0].resumed_from_step == 7
+    how = {"workers": workers, "task": DropoutTask(), "every": half}
+    whole = train(text, tmp_path / "whole", 2 * half, **how)
+    resumed = train(text, tmp_path / "resumed", 2 * half, **how, resume=list_checkpoints(tmp_path / "whole")[0])
+    assert resumed.results[0].resumed_from_step == half
     compared = 3 if text == "gossipfl:density=0.5" else 4  # it probes its links on every start, adding traffic
     assert history(resumed)[:compared] == history(whole)[:compared]
     mine, other = weights(tmp_path / "resumed"), weights(tmp_path / "whole")
@@ -123,11 +134,19 @@ RESIZED_VARIANTS = [
 ]
 
 
+def is_resized_in_ci(text, after):
+    """CI shrinks one strategy per family, and the inexact ones but presets. The test above grows the exact ones."""
+    strategy = parse(text)
+    if after == 3:
+        return strategy.name in FAMILY_STRATEGIES and strategy.effect != "exact"
+    return strategy.name in FAMILY_STRATEGIES or (strategy.effect != "exact" and not is_preset(text))
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "before", "after"),
     [
-        matrix_case(text, before, after, in_ci=after == 2 or parse(text).name in FAMILY_STRATEGIES)
+        matrix_case(text, before, after, in_ci=is_resized_in_ci(text, after))
         for text in RESIZED_VARIANTS
         for before, after in [(2, 3), (3, 2)]
     ],

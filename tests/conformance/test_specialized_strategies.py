@@ -9,6 +9,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from tests.conformance.cases import SPECIALIZED_TASKS, strategy_variants
+from tests.tiers import matrix_case
 
 NAMES = [name for name in STRATEGY_REGISTRY if name not in general_strategies()]
 VARIANTS = [text for name in NAMES for text in strategy_variants(name)]
@@ -52,7 +53,8 @@ def test_train_returns_the_evaluated_model_and_resumes(name, tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", NAMES)
+# CI takes a task whose strategies are all specialized, and one that also lists `ddp`.
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name in ("hybridsgd", "cached_gear")) for name in NAMES])
 def test_compare_defaults_to_the_strategies_of_the_task(name, tmp_path):
     task = task_for(name)
     comparison = gt.compare(task=task, cluster="ethernet-10g", workers=2, steps=3, out=tmp_path, jobs=1)

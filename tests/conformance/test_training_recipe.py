@@ -17,7 +17,7 @@ from geartrain.simulator.compute.models import Roofline
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import general_strategies, parse
 from geartrain.trainer.loop.trainer import Trainer
-from tests.conformance.cases import family_cases, real_engine, trainer_cases
+from tests.conformance.cases import family_cases, real_engine
 from tests.conformance.harness import run
 from tests.plain_loop import grouped_adamw, lm_loss, padded_samples, train_plain, warmup_decay
 
@@ -201,7 +201,7 @@ def assert_learns_and_resumes_exactly(strategy, recipe, folder):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", trainer_cases(name for name in ALL if name not in EXACT))
+@pytest.mark.parametrize("strategy", family_cases(name for name in ALL if name not in EXACT))
 def test_strategy_ignores_neither_clipping_nor_the_schedule(strategy):
     weights = train(strategy, MLP, workers=2)
     frozen_schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: 0.5)  # the first step's rate

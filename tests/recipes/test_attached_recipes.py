@@ -66,13 +66,13 @@ INEXACT = [text for text in ATTACHABLE if text not in REFERENCES]
 
 WITH_EVERY_RECIPE = ("ddp", "diloco:period=4", "qsgd")
 """CI runs every recipe with an exchange of exact gradients, of weights, and of compressed gradients."""
-WITH_EVERY_STRATEGY = ("gan", "nanogpt")
-"""CI runs every strategy with the recipes that depart most from one backward pass and one step."""
+WITH_EVERY_STRATEGY = "gan"
+"""CI runs every strategy with the recipe that departs most from one backward pass and one step."""
 
 
 def cells(texts):
     return [
-        matrix_case(name, text, in_ci=name in WITH_EVERY_STRATEGY or text in WITH_EVERY_RECIPE)
+        matrix_case(name, text, in_ci=name == WITH_EVERY_STRATEGY or text in WITH_EVERY_RECIPE)
         for name in RECIPES
         for text in texts
     ]

@@ -17,8 +17,12 @@ DILOCO = f"diloco:period={recipes.DILOCO_PERIOD}"
 PIPELINES = ("pipeline:num_microbatches=2", "gear:speeds=1-1")
 STRATEGIES = ("ddp", "fsdp", DILOCO, "parameter_server", "dear", *PIPELINES)
 REAL_RECIPES = ("simclr", "plateau", "diffusion")
-WITH_EVERY_STRATEGY = ("resnet", "nanogpt", "plateau")
-"""Recipes with buffers, a loss scale and a schedule that evaluates. CI runs the others only with `ddp`."""
+STRATEGIES_IN_CI = {
+    "resnet": (DILOCO, PIPELINES[0]),  # buffers, which differ between replicas and between micro-batches
+    "nanogpt": ("fsdp",),  # a loss scale, on which shards must agree
+    "plateau": ("parameter_server", "dear", PIPELINES[1]),  # a schedule that evaluates, for updates elsewhere or later
+}
+"""CI runs every recipe with `ddp`, and each other strategy with one recipe that is hard for it."""
 
 
 def recipe_of(name, clips):
@@ -92,7 +96,7 @@ def reference_way(name, strategy):
 def cells():
     for name in sorted(recipes.RECIPES.keys() - {"gan"}):
         for strategy in STRATEGIES:
-            in_ci = strategy == "ddp" or name in WITH_EVERY_STRATEGY
+            in_ci = strategy == "ddp" or strategy in STRATEGIES_IN_CI.get(name, ())
             yield pytest.param(name, strategy, "simulated", marks=pytest.mark.extended if in_ci else pytest.mark.slow)
             if name in REAL_RECIPES:
                 yield pytest.param(name, strategy, "real", marks=[pytest.mark.slow, pytest.mark.multi])

@@ -352,7 +352,7 @@ def assert_obeys_the_laws(combination, strategy):
 
 
 @pytest.mark.parametrize(
-    "count", [pytest.param(15, marks=pytest.mark.extended), pytest.param(150, marks=pytest.mark.slow)]
+    "count", [pytest.param(6, marks=pytest.mark.extended), pytest.param(150, marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("presets", [GRADIENT_PRESETS, LOCAL_PRESETS], ids=["ddp", "local_sgd"])
 def test_combination_is_refused_or_equals_plain_pytorch_resumes_and_sends_its_cost(presets, count):
@@ -371,7 +371,7 @@ def test_combination_is_refused_or_equals_plain_pytorch_resumes_and_sends_its_co
 @pytest.mark.multi
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "count", [pytest.param(2, marks=pytest.mark.extended), pytest.param(15, marks=pytest.mark.slow)]
+    "count", [pytest.param(1, marks=pytest.mark.extended), pytest.param(15, marks=pytest.mark.slow)]
 )
 def test_combinations_keep_the_order_of_nccl(count):
     """The fake GPUs raise on a race, or if collectives are launched in different orders."""

@@ -32,6 +32,7 @@ from tests.conformance.harness import CLUSTER, plain_loop, resume, train
 from tests.fake_cuda.processes import launch_with_fake_gpus
 from tests.strategies import gpu_memory
 from tests.strategies.mlp_task import MLPTask
+from tests.tiers import slow
 
 TASK = MLPTask(width=5, momentum=0.5)
 
@@ -150,7 +151,7 @@ def test_a_paper_with_its_own_schedule_refuses_to_offload():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", ["diloco:period=2,codec=int8", "local_sgd:period=2,delay=1,codec=int2", "top_k"])
+@pytest.mark.parametrize("text", ["diloco:period=2,codec=int8", slow("local_sgd:period=2,delay=1,codec=int2"), "top_k"])
 def test_the_cost_model_agrees_with_a_simulation(text):
     cluster = load_cluster("ethernet-10g")
     workload = resolve_workload("alexnet", cluster)

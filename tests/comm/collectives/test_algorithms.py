@@ -16,6 +16,7 @@ from geartrain.simulator.network.p2p_collectives import P2P_ALGORITHMS, p2p_traf
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.step_cost import Traffic
 from tests.comm.collectives.programs import CollectiveProgram, every_case, make_input
+from tests.tiers import slow
 
 CLUSTER = load_cluster("ethernet-10g")
 SIZES = (1, 2, 3, 4, 5, 8, 11)
@@ -72,7 +73,7 @@ def test_results_are_correct_and_traffic_matches_prediction(size):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("size", [2, 3, 7])
+@pytest.mark.parametrize("size", [2, 3, slow(7)])
 def test_results_are_bitwise_independent_of_stragglers(size):
     cases = every_case(size, (1, 10, 33))
     first = run(CollectiveProgram(cases), size).results

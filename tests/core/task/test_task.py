@@ -19,6 +19,7 @@ from geartrain.tasks.registry import get_task
 from tests.core.task.parts import INPUTS, LABELS, compare, cross_entropy, make_task, network, sgd
 from tests.core.task.test_loading import Augmented
 from tests.plain_loop import lm_loss, padded_samples, train_plain
+from tests.tiers import slow
 
 DATA = TensorDataset(INPUTS, LABELS)
 PADDED = TensorDataset(INPUTS, LABELS.masked_fill(torch.arange(40) % 8 > 2, -100))  # no labels on the second worker
@@ -101,8 +102,9 @@ def test_autocast_matches_plain_loop():
     assert result.timing.analytical_step_time
 
 
+# Mixtral has Llama's attention and mask.
 @pytest.mark.extended
-@pytest.mark.parametrize("architecture", ["llama", "mixtral"])
+@pytest.mark.parametrize("architecture", [slow("llama"), "mixtral"])
 def test_transformers_model_with_a_mask_trains_and_is_predicted(architecture):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 4, "num_key_value_heads": 2}

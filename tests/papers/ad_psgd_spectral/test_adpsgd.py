@@ -33,6 +33,7 @@ from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, run, trai
 from tests.conformance.resuming import DropoutTask, history
 from tests.conformance.resuming import train as train_saved
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
+from tests.tiers import matrix_case, slow
 
 NODES_OF_8 = load_cluster("v100x8-25g")
 GRAPHS = ("ring", "random_ring", "exponential", "uniform")
@@ -149,7 +150,7 @@ def test_step_matches_mixing_matrix(graph):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("text", ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential"])
-@pytest.mark.parametrize("workers", [2, 5, 6])
+@pytest.mark.parametrize("workers", [2, 5, slow(6)])
 def test_exchanges_of_pairs_keep_the_sum_of_the_models(text, workers):
     """Also when gradients come in between: on small integers nothing is rounded, so the sum is exact."""
     sums = {}
@@ -224,18 +225,22 @@ def test_cost_notes_report_spectral_gap():
 # 4. AD-PSGD does not block
 
 
-def slow(node, **override):
+def cluster_with(node, **override):
     return CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node=node, **override),))})
 
 
 @pytest.mark.extended
+# CI runs each variant on a pair and on an odd ring, and the default on more workers.
 @pytest.mark.parametrize(
-    "text",
-    ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:averages_per_step=1"],
+    ("workers", "text"),
+    [
+        matrix_case(workers, text, in_ci=workers <= 3 or (workers, text) == (6, "adpsgd"))
+        for workers in (2, 3, 6, 7)
+        for text in ("adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:averages_per_step=1")
+    ],
 )
-@pytest.mark.parametrize("workers", [2, 3, 6, 7])
 def test_random_delays_do_not_deadlock(text, workers):
-    jittery_cluster = slow("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
+    jittery_cluster = cluster_with("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
     main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=15, batch=14)
     record = SimulatedEngine(ConstantCompute(20e-6)).run(main, jittery_cluster, workers=workers, seed=workers)
     assert [len(result.losses) for result in record.results] == [15] * workers
@@ -248,7 +253,7 @@ def test_other_workers_take_over_the_steps_of_a_straggler():
     steps = 12
     ends = {}
     for text in ("dpsgd", "adpsgd"):
-        for cluster in (CLUSTER, slow("node-3", speed=0.1)):
+        for cluster in (CLUSTER, cluster_with("node-3", speed=0.1)):
             main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=steps, batch=workers)
             record = SimulatedEngine(ConstantCompute(20e-6)).run(main, cluster, workers=workers)
             # From the first step on: before it, all workers wait for each other to compare their initial weights.
@@ -520,10 +525,11 @@ def test_statistics_in_buffers_are_averaged_at_the_end():
             torch.testing.assert_close(after, mean)
 
 
+# In CI, the conformance suite resumes these options on three workers.
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "workers"),
-    [("adpsgd", 2), ("adpsgd", 5), ("adpsgd:graph=ring", 3), ("adpsgd:averages_per_step=1", 5)],
+    [("adpsgd", 2), slow("adpsgd", 5), slow("adpsgd:graph=ring", 3), slow("adpsgd:averages_per_step=1", 5)],
 )
 def test_resume_between_exchanges_is_exact(text, workers, tmp_path):
     """Compute takes time, so each checkpoint catches the background exchange at a different point."""
@@ -582,7 +588,7 @@ class CrashingBatches:
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize(("text", "victim"), [("adpsgd", 1), ("adpsgd:graph=ring", 0)])
+@pytest.mark.parametrize(("text", "victim"), [slow("adpsgd", 1), ("adpsgd:graph=ring", 0)])
 def test_a_dead_peer_ends_a_real_run(text, victim):
     main = Trainer(strategy=parse(text), task=CrashingDigits(victims=(victim,)), steps=10_000, batch=64)
     with pytest.raises(RankFailed, match="SIGKILL") as caught:

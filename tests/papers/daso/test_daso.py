@@ -13,11 +13,19 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.digits import Digits
 from tests.conformance.cases import SIMULATED, real_engine
-from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step
+from tests.conformance.harness import (
+    StepRunner,
+    assert_resumes_after_every_step,
+    assert_resumes_from_any_step,
+    predicted_traffic,
+    run,
+    sent_per_step,
+)
 from tests.conformance.tasks import CurveFitTask
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, target
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, workload
+from tests.tiers import slow
 
 EXACT = {"rtol": 1e-13, "atol": 1e-13}
 INNER = {"topology": {"intra_node": {"bandwidth": "300 GB/s", "latency": "3 us"}}}
@@ -208,16 +216,10 @@ def test_resume_with_new_placement_synchronizes_models():
         "daso:period=2,codec=random_k,density=0.5,error_feedback=true,outer_optimizer=adam",
     ],
 )
-def test_resumes_exactly_from_any_step(text):
+@pytest.mark.parametrize("assert_resumes", [assert_resumes_after_every_step, slow(assert_resumes_from_any_step)])
+def test_resumes_exactly_from_any_step(text, assert_resumes):
     """This covers an average in flight, the warm-up, mid-epoch and the cool-down."""
-    strategy = parse(text)
-    whole = run(SIMULATED, StepRunner(strategy, CurveFitTask(), steps=10, batch=8), 4, cluster=PAIRS).results
-    for before in range(1, 10):
-        saved = run(SIMULATED, StepRunner(strategy, CurveFitTask(), steps=before, batch=8), 4, cluster=PAIRS).results
-        main = StepRunner(strategy, CurveFitTask(), 10 - before, 8, tuple(result["state"] for result in saved))
-        rest = run(SIMULATED, main, 4, cluster=PAIRS).results
-        for actual, full in zip(rest, whole, strict=True):
-            assert all(map(torch.equal, actual["weights"], full["weights"])), before
+    assert_resumes(SIMULATED, parse(text), CurveFitTask(), 4, steps=10, cluster=PAIRS)
 
 
 @pytest.mark.extended
@@ -270,7 +272,8 @@ def test_more_machines_add_no_time_while_average_is_hidden():
     assert many > 1.5 * few > 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_digits_accuracy_matches_synchronous():
+    """In CI, DASO must give the recorded results of its experiment instead."""
     result, ddp = (train(text, Digits())[0]["accuracy"] for text in ("daso", "ddp"))
     assert result == pytest.approx(ddp, abs=0.03)

@@ -30,6 +30,7 @@ from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step, t
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradTask
 from tests.papers.dear.test_tuner import resnet50_step_time
 from tests.papers.ps_p2p_ring.test_ps_p2p_ring import LinearStackTask, cost, simulate, step_time
+from tests.tiers import matrix_case, slow
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,11 @@ OPTIMIZERS = [
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("task", OPTIMIZERS, ids=["plain", "momentum", "nesterov", "adam"])
+@pytest.mark.parametrize(
+    "task",
+    [matrix_case(task, in_ci=task.nesterov or task.adam) for task in OPTIMIZERS],  # these have the most state
+    ids=["plain", "momentum", "nesterov", "adam"],
+)
 def test_weights_equal_synchronous_with_same_reduction_order(task):
     reference = weights("ddp:bucket_size=none,exchange=ring", task, steps=6)
     assert equal(weights("dear:bucket_size=none,exchange=ring", task, steps=6), reference)
@@ -134,7 +139,7 @@ def test_reduce_scatter_plus_all_gather_equals_all_reduce(numel):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
+@pytest.mark.parametrize("text", [slow("dear:modules_per_bucket=1"), "dear:modules_per_bucket=1,exchange=ring"])
 def test_indivisible_sizes_match_synchronous(text):
     """27, 63, 77 and 22 elements on 5 workers."""
     assert equal(weights(text, IntegerGradTask(), 5, batch=16), weights("ddp", IntegerGradTask(), 5, batch=16))
@@ -299,7 +304,7 @@ def test_tuning_finds_near_optimal_bucket_size():
 
 @pytest.mark.extended
 @pytest.mark.parametrize("text", ["dear", "dear:bucket_size=5MB", "dear:bucket_size=none"])
-@pytest.mark.parametrize("cluster", ["ethernet-10g", "ethernet-100g"])
+@pytest.mark.parametrize("cluster", [slow("ethernet-10g"), "ethernet-100g"])
 def test_cost_model_matches_simulation(text, cluster):
     """There is no contention and all sizes divide evenly, so only queueing has to be modeled."""
     strategy = parse(text)

@@ -18,21 +18,28 @@ def results(train, workers=2):
     return SimulatedEngine().run(train, CLUSTER, workers=workers).results
 
 
+LOOP_SETTINGS = [
+    {},
+    {"adam": True, "clip": 0.1},
+    {"num_microbatches": 2},
+    {"weighted": True},
+    {"keep_grads": True},
+    {"uses_optional_layer": uneven},
+    {"uses_optional_layer": uneven, "skip_unused": True, "adam": True},
+    {"autocast": True},
+]
+
+
+def loop_case(settings, text):
+    """CI runs every loop with the most buckets, and every strategy with the loops that clip or skip parameters."""
+    in_ci = text == "dear:modules_per_bucket=1" or "clip" in settings or "skip_unused" in settings
+    name = ",".join(settings) or "plain"
+    return pytest.param(settings, text, marks=[] if in_ci else [pytest.mark.slow], id=f"{name}-{text}")
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("text", GROUPS)
 @pytest.mark.parametrize(
-    "settings",
-    [
-        {},
-        {"adam": True, "clip": 0.1},
-        {"num_microbatches": 2},
-        {"weighted": True},
-        {"keep_grads": True},
-        {"uses_optional_layer": uneven},
-        {"uses_optional_layer": uneven, "skip_unused": True, "adam": True},
-        {"autocast": True},
-    ],
-    ids=lambda settings: ",".join(settings) or "plain",
+    ("settings", "text"), [loop_case(settings, text) for settings in LOOP_SETTINGS for text in GROUPS]
 )
 def test_attached_loop_matches_synchronous(text, settings, monkeypatch):
     # Without `skip_unused`, these strategies give an unused parameter zeros. Plain `ddp` would leave it out.

@@ -19,6 +19,7 @@ from geartrain.strategies import parse
 from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task
+from tests.tiers import matrix_case
 
 
 def pyg():
@@ -224,8 +225,15 @@ EDGE_INPUT_MODELS = {
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["distgnn", "neighbor_sampling:fanouts=99-99"])
-@pytest.mark.parametrize("name", EDGE_INPUT_MODELS)
+# CI runs every model with `distgnn`, and the sampler with edge weights and with edge features.
+@pytest.mark.parametrize(
+    ("name", "strategy"),
+    [
+        matrix_case(name, strategy, in_ci=strategy == "distgnn" or name in ("gcn", "gated"))
+        for name in EDGE_INPUT_MODELS
+        for strategy in ("distgnn", "neighbor_sampling:fanouts=99-99")
+    ],
+)
 def test_edge_weights_and_features_match_pyg(name, strategy):
     key, model = EDGE_INPUT_MODELS[name]
     data = random_graph()

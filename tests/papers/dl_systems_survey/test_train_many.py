@@ -1,5 +1,6 @@
 """Tests of `train_many`: each model trains as if alone, and the devices stay busy."""
 
+import functools
 from itertools import pairwise, permutations
 
 import pytest
@@ -31,8 +32,17 @@ def make_task(lr, dropout=0.3, optimizer=torch.optim.SGD):
 TASKS = {f"lr={lr}": make_task(lr) for lr in (0.01, 0.03, 0.1)}
 
 
+@functools.cache
+def solo_run(name, steps):
+    return gt.train(TASKS[name], steps=steps, batch=4, **SIMULATED)
+
+
 def assert_equals_solo_run(result, task):
-    solo = gt.train(task, steps=result.steps, batch=4, **SIMULATED)
+    """`task` is a task, or the name of one of `TASKS`, whose solo runs the tests share."""
+    if isinstance(task, str):
+        solo = solo_run(task, result.steps)
+    else:
+        solo = gt.train(task, steps=result.steps, batch=4, **SIMULATED)
     assert result.quality.losses == solo.quality.losses
     torch.testing.assert_close(result.model.state_dict(), solo.model.state_dict(), rtol=0, atol=0)
 
@@ -42,7 +52,7 @@ def assert_equals_solo_run(result, task):
 def test_models_that_change_devices_within_a_step_equal_solo_runs_bitwise(engine):
     trained = gt.train_many(TASKS, steps=4, layer_groups=3, batch=4, workers=2, **engine)
     for name in TASKS:
-        assert_equals_solo_run(trained.results[name], TASKS[name])
+        assert_equals_solo_run(trained.results[name], name)
         turns = [row for row in trained.schedule if row["name"] == name]
         if engine:  # the clocks of real ranks differ slightly
             assert [row["group"] for row in turns] == [None, 0, 1, 2, 1, 0, None] * 4 + [None]
@@ -193,12 +203,12 @@ def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path, layer_g
     with pytest.raises(ConfigurationError, match="resume"):
         gt.train_many(TASKS, steps=4, out=tmp_path, **options)
     alone = gt.train(TASKS["lr=0.1"], steps=4, out=tmp_path / "lr=0.1", resume=True, **options)
-    assert_equals_solo_run(alone, TASKS["lr=0.1"])
+    assert_equals_solo_run(alone, "lr=0.1")
     resumed = gt.train_many(
         TASKS, steps=4, workers=4, layer_groups=layer_groups, out=tmp_path, resume=True, **SIMULATED
     )
     for name in TASKS:
-        assert_equals_solo_run(resumed.results[name], TASKS[name])
+        assert_equals_solo_run(resumed.results[name], name)
     replaced = gt.train_many(TASKS, steps=1, out=tmp_path, overwrite=True, **options)
     assert all(list(result.quality.losses) == [1] for result in replaced.results.values())
     assert [path.name for path in tmp_path.glob("lr=0.1/checkpoints/step-*")] == ["step-00000001"]

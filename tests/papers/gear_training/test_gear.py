@@ -29,6 +29,7 @@ from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, predicted
 from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask
 from tests.strategies.mlp_task import MLPTask
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close
+from tests.tiers import slow
 
 ENGINE = SimulatedEngine(Roofline(1e-3))
 EXACT = {"rtol": 1e-12, "atol": 1e-13}
@@ -78,7 +79,7 @@ def reference_loop(task, ratio, *, steps=3, batch=BATCH, slow_top=False, train_b
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.parametrize("momentum", [slow(0.0), 0.9])
 @pytest.mark.parametrize(
     ("text", "workers"),
     [
@@ -226,8 +227,8 @@ def timed(text, workers, cluster):
     ("text", "workers"),
     [
         ("gear:speeds=1-1", 1),
-        ("gear:speeds=1-1", 2),
-        ("gear:speeds=1-4", 2),
+        slow("gear:speeds=1-1", 2),
+        slow("gear:speeds=1-4", 2),
         ("gear:speeds=4-1", 2),
         ("gear:speeds=0-2", 2),
         ("gear:speeds=1-4,workers=4-1", 5),
@@ -273,8 +274,8 @@ def test_distributed_run_equals_single_worker():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("workers", "counts"), [("3-2", (3, 2)), ("1-4", (1, 4)), ("2-2", (2, 2))])
-@pytest.mark.parametrize("speeds", ["1-1", "1-3", "2-1"])
+@pytest.mark.parametrize(("workers", "counts"), [("3-2", (3, 2)), ("1-4", (1, 4)), slow("2-2", (2, 2))])
+@pytest.mark.parametrize("speeds", [slow("1-1"), "1-3", "2-1"])
 def test_data_parallel_gear_matches_one_worker_per_gear(workers, counts, speeds):
     task = MLPTask(momentum=0.5)
     result = weights(f"gear:speeds={speeds},workers={workers}", task, sum(counts))

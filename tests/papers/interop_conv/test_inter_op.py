@@ -32,6 +32,7 @@ from geartrain.papers.interop_conv.operator_graph import record_operators
 from geartrain.papers.interop_conv.step_capture import record_training_step
 from geartrain.tasks.models.googlenet import Inception, googlenet
 from geartrain.tasks.models.resnet import Bottleneck, resnet50
+from tests.tiers import slow
 
 THREAD_CONTEXT = SimpleNamespace(
     queue=SimpleQueue, spawn=lambda run, _, daemon: Thread(target=run, daemon=daemon).start()
@@ -173,7 +174,7 @@ def test_failed_operator_stops_all_threads():
 @pytest.mark.parametrize(
     ("engine", "autocast"),
     [
-        ("simulated", None),
+        slow("simulated", None),
         ("simulated", torch.bfloat16),
         pytest.param("real", None, marks=[pytest.mark.multi, pytest.mark.extended]),
     ],

@@ -200,7 +200,7 @@ def test_a_neighbor_is_skipped_if_it_would_lose_with_the_steps_of_exact_training
 @pytest.mark.parametrize(
     ("method", "network"),
     [
-        pytest.param(AUTO, STRAGGLER, marks=pytest.mark.extended, id="auto"),
+        pytest.param(AUTO, STRAGGLER, marks=pytest.mark.slow, id="auto"),
         pytest.param(LOCAL_SGD, STRAGGLER, marks=pytest.mark.extended, id="local_sgd"),
         pytest.param(RankedMethod.of("local_sgd:period=4,delay=2"), SLOW, marks=pytest.mark.slow, id="delay"),
         pytest.param(RankedMethod.of("dpsgd:period=4"), STRAGGLER, marks=pytest.mark.slow, id="dpsgd"),
@@ -317,7 +317,8 @@ def recorded_cells():
         for method in BOARD.methods(job):
             for network in job.networks:
                 if BOARD.measurement(method, job, network).has_run:
-                    is_in_ci = job == CNN or (job == VGG and network == VGG.networks[1])
+                    is_cheap = method.name != "spp"  # its search for VGG's plan takes longer than all other cells
+                    is_in_ci = job == CNN or (job == VGG and network == VGG.networks[1] and is_cheap)
                     mark = pytest.mark.extended if is_in_ci else pytest.mark.slow
                     yield pytest.param(method, job, network, marks=mark, id=f"{method.name}-{job.name}-{network.name}")
                     if job in TRAINED_JOBS:  # Its cells share a fingerprint.

@@ -56,6 +56,7 @@ from tests.conformance.harness import (
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
 from tests.papers.spp.spp_reference import HomogeneousStageCostModel, bottleneck, makespan_bound
 from tests.strategies.model_parallel.pipelines import DeepMLPTask, with_infinite_target
+from tests.tiers import matrix_case, slow
 
 ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
 
@@ -276,12 +277,13 @@ def test_partition_places_thirty_layers_on_four_stages():
 
 # Training
 
+# CI runs each schedule, reordered devices, an idle device, and stages with different numbers of replicas.
 PLANS = [
-    ("spp:plan=6@0,num_microbatches=4", 1),
-    ("spp:plan=2@0/4@1", 2),
+    slow("spp:plan=6@0,num_microbatches=4", 1),
+    slow("spp:plan=2@0/4@1", 2),
     ("spp:plan=2@1/4@0,num_microbatches=5", 2),
-    ("spp:plan=6@0+1+2,num_microbatches=2", 3),
-    ("spp:plan=1@0+1/5@2,num_microbatches=4", 3),
+    slow("spp:plan=6@0+1+2,num_microbatches=2", 3),
+    slow("spp:plan=1@0+1/5@2,num_microbatches=4", 3),
     ("spp:plan=3@0+2/2@1+3+4/1@5,num_microbatches=4", 6),
     ("spp:plan=3@0/2@3/1@1,schedule=gpipe", 4),
     ("spp:plan=1@0/1@1/4@2,schedule=1f1b,num_microbatches=6", 3),
@@ -298,8 +300,9 @@ def test_every_plan_matches_single_process_and_predicted_traffic(text, workers, 
     assert sent_per_step(record, 5, 1) == list(predicted_traffic(parse(text), DeepMLPTask(), workers, batch=16))
     results = record.results
     losses = plain_losses(DeepMLPTask(), steps=5, batch=16)
+    weights = plain_loop(DeepMLPTask(), steps=5, batch=16)
     for result in results:
-        for actual, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=5, batch=16), strict=True):
+        for actual, plain in zip(result["weights"], weights, strict=True):
             torch.testing.assert_close(actual, plain, rtol=1e-10, atol=1e-10)
         assert result["losses"] == pytest.approx(losses)
 
@@ -418,16 +421,19 @@ def sites(*site_names, slow="100 Mbit/s", fast="10 Gbit/s"):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("text", "workers"),
+    ("site_names", "text", "workers"),
     [
-        ("spp:pp=2,replicate=false", 2),
-        ("spp:pp=2,allow_idle=false", 4),
-        ("spp:pp=1,allow_idle=false,num_microbatches=1", 4),
-        ("spp:pp=4,schedule=gpipe,num_microbatches=8", 4),
-        ("spp:pp=3,schedule=1f1b,num_microbatches=8", 4),
+        matrix_case(site_names, text, workers, in_ci=site_names == sites_in_ci)
+        for text, workers, sites_in_ci in [
+            ("spp:pp=2,replicate=false", 2, None),  # the others have stages without replicas too
+            ("spp:pp=2,allow_idle=false", 4, "abba"),
+            ("spp:pp=1,allow_idle=false,num_microbatches=1", 4, "abba"),
+            ("spp:pp=4,schedule=gpipe,num_microbatches=8", 4, "aaaa"),
+            ("spp:pp=3,schedule=1f1b,num_microbatches=8", 4, "aaaa"),
+        ]
+        for site_names in ("aaaa", "abba")
     ],
 )
-@pytest.mark.parametrize("site_names", ["aaaa", "abba"])
 def test_cost_model_matches_simulation(text, workers, site_names):
     """They agree to 2 % if each pair has its own link; the cost model ignores shared links.
 

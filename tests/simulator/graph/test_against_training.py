@@ -23,6 +23,7 @@ from geartrain.simulator.models.tracing.tracer import task_workload
 from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.simulator.timing_only.task import TimingOnlyTask
 from geartrain.strategies import parse
+from tests.tiers import slow
 
 transformers = pytest.importorskip("transformers")
 
@@ -94,30 +95,31 @@ def signatures(ops):
     return Counter((op.kind, tuple(sorted(op.peers)), 0 if op.kind == "all_to_all" else op.nbytes) for op in ops)
 
 
+# CI's cases have every model and every option between them.
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("model", "ranks", "options"),
     [
         ("tied", 4, "dp_shard=2,tp=2,sequence_parallel=true,vocab_parallel=true"),
-        ("frozen", 3, "dp_shard=3,num_microbatches=2"),
+        slow("frozen", 3, "dp_shard=3,num_microbatches=2"),
         ("llama", 2, "dp_shard=2,param_shard=off,grad_shard=off,num_microbatches=2"),
         ("llama", 4, "dp_shard=2,param_shard=off,num_microbatches=2,param_dtype=bf16,reduce_dtype=bf16"),
         ("llama", 4, "dp_shard=2,optim_shard=dp_replicate+dp_shard,num_microbatches=2"),
         ("llama", 4, "tp=2,activation_checkpoint=full"),
         ("fused", 2, "tp=2"),
-        ("tied", 2, "num_microbatches=2,activation_checkpoint=full"),
-        ("frozen", 2, "param_dtype=bf16,reduce_dtype=bf16"),
+        slow("tied", 2, "num_microbatches=2,activation_checkpoint=full"),
+        slow("frozen", 2, "param_dtype=bf16,reduce_dtype=bf16"),
         ("llama", 4, "cp=2,tp=2,sequence_parallel=true,activation_checkpoint=selective"),
-        ("tied", 4, "pp=2,dp_shard=2,num_microbatches=2"),
+        slow("tied", 4, "pp=2,dp_shard=2,num_microbatches=2"),
         ("deep", 4, "pp=2,schedule=interleaved,virtual_stages=2,num_microbatches=2"),
         ("llama", 4, "pp=2,tp=2,schedule=zero_bubble,num_microbatches=2"),
         ("llama", 2, "tp=2,overrides=*.layers.1:tensor=off"),
-        ("llama", 2, "overrides=*.layers.1:tensor=dp_replicate"),
-        ("llama", 4, "dp_shard=4,overrides=*.layers.1:tensor=dp_shard.0:shard=dp_shard.1"),
-        ("deep", 2, "dp_shard=2,overrides=*.layers.2-3+*.layers.1.mlp.up_proj+lm_head:shard=off"),
+        slow("llama", 2, "overrides=*.layers.1:tensor=dp_replicate"),
+        slow("llama", 4, "dp_shard=4,overrides=*.layers.1:tensor=dp_shard.0:shard=dp_shard.1"),
+        slow("deep", 2, "dp_shard=2,overrides=*.layers.2-3+*.layers.1.mlp.up_proj+lm_head:shard=off"),
         ("frozen", 4, "dp_shard=2,weight_slices=3,overrides=*.1.self_attn:shard=off"),
         ("llama", 4, "dp_shard=2,cp=2,two_level_chunks=3,two_level_min_size=1kB,overrides=*.layers.1:shard=off"),
-        ("moe", 4, "dp_shard=4,ep=2"),
+        slow("moe", 4, "dp_shard=4,ep=2"),
         ("moe", 4, "dp_shard=2,ep=2,tp=2,sequence_parallel=true"),
         ("llama", 2, "dp_shard=2,ep=2,cpu_offload=true"),
         ("llama", 4, "dp_shard=2,replicate=diloco:period=1"),

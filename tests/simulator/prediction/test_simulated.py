@@ -15,7 +15,7 @@ from geartrain.simulator.prediction.simulated import run_on_meta_tensors, simula
 from geartrain.simulator.step_cost import Cost, Traffic
 from geartrain.simulator.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.strategies import general_strategies, parse
-from tests.conformance.cases import one_per_family
+from tests.conformance.cases import one_per_family, trainer_cases
 from tests.simulator.prediction import toy_setup
 from tests.simulator.prediction.scripted_strategy import scripted
 
@@ -72,7 +72,7 @@ def make_spec(name):
 
 
 @pytest.mark.extended_unless(name=one_per_family(META_STRATEGIES))
-@pytest.mark.parametrize("name", META_STRATEGIES)
+@pytest.mark.parametrize("name", trainer_cases(META_STRATEGIES))
 def test_analytical_step_time_matches_simulation(name):
     closed, simulated = predict(make_spec(name)), simulate(make_spec(name))
     assert simulated.estimator == "simulated"

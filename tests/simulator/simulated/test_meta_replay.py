@@ -103,12 +103,14 @@ def train(strategy, cluster, workers, *, recorded, workload=WORKLOAD, steps=3, b
     return run(main, strategy, cluster, workers)
 
 
-COVERING = {count: cases.covering_variants(cases.variants_for_check("shapes_alone", count)) for count in (1, 4, 5)}
+FULLEST_VARIANTS = {
+    count: cases.one_per_strategy(cases.variants_for_check("shapes_alone", count)).values() for count in (1, 4, 5)
+}
 
 
 def runs_in_ci(strategy, workers):
-    """CI runs each option of all but the presets on five workers, and one strategy per family in other settings."""
-    if strategy not in COVERING[workers] or cases.is_preset(strategy):
+    """CI runs one variant of all but the presets on five workers, and one strategy per family in other settings."""
+    if strategy not in FULLEST_VARIANTS[workers] or cases.is_preset(strategy):
         return False
     return workers == 5 or parse(strategy).name in ("single", *cases.FAMILY_STRATEGIES)
 

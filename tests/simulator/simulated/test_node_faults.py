@@ -1,5 +1,6 @@
 """Tests of simulated training on nodes that die, leave and join."""
 
+import functools
 import math
 
 import pytest
@@ -19,6 +20,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from geartrain.trainer.run.measurements import global_losses
 from tests.conformance.tasks import CurveFitTask
 from tests.raising import raises_with
+from tests.tiers import matrix_case, slow
 
 CLUSTER = load_cluster("ethernet-10g")
 DETECT = 1e-3
@@ -35,13 +37,18 @@ def run(text, *events, workers=3, task=None, **options):
     return SimulatedEngine(Roofline()).run(main, cluster, workers=workers, services=main.services(workers))
 
 
+@functools.cache
+def fault_free_time(text, workers):
+    return max(log.steps[-1].end for log in run(text, workers=workers).logs[:workers])
+
+
 def time_into_run(text, share=0.6, workers=3):
     """Return the time at fraction `share` of a fault-free run."""
-    return share * max(log.steps[-1].end for log in run(text, workers=workers).logs[:workers])
+    return share * fault_free_time(text, workers)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("codec", ["none", "int8", "low_rank"])
+@pytest.mark.parametrize("codec", [slow("none"), "int8", "low_rank"])
 def test_ddp_repeats_its_exchange_among_the_remaining_members(codec):
     text = f"ddp:codec={codec},bucket_size=64B"
     when = time_into_run(text)
@@ -103,23 +110,32 @@ def test_resumed_run_uses_the_nodes_that_are_available_by_then(text, action, los
     assert record.logs[0].steps[-1].step == STEPS - 1
 
 
+FAULT_TOLERANT = [
+    "async_sgd",
+    "apam",
+    "adpsgd",
+    "ddp",
+    "local_sgd",
+    "cocod_sgd",
+    "dasgd",
+    "diloco:period=5",
+    "streaming_diloco:period=6,fragments=2,delay=2",
+    "sparta:density=0.2",
+]
+
+
 @pytest.mark.extended
+# In CI, the first node is lost, and for two strategies also another. `streaming_diloco` stands for delayed averages.
 @pytest.mark.parametrize(
-    "text",
+    ("node", "text"),
     [
-        "async_sgd",
-        "apam",
-        "adpsgd",
-        "ddp",
-        "local_sgd",
-        "cocod_sgd",
-        "dasgd",
-        "diloco:period=5",
-        "streaming_diloco:period=6,fragments=2,delay=2",
-        "sparta:density=0.2",
+        matrix_case(
+            node, text, in_ci=text in ("ddp", "async_sgd") or (node == 0 and text not in ("cocod_sgd", "dasgd"))
+        )
+        for node in (0, 2)
+        for text in FAULT_TOLERANT
     ],
 )
-@pytest.mark.parametrize("node", [0, 2])
 def test_fault_tolerant_strategy_continues(text, node):
     record = run(text, InjectedFault(at=time_into_run(text, 0.3), node=node, action="dies"))
     assert list(record.lost) == [node]
@@ -128,9 +144,10 @@ def test_fault_tolerant_strategy_continues(text, node):
     assert all(len(result.losses) == STEPS and math.isfinite(result.final_loss) for result in left)
 
 
+# In CI, the slow cases lose a neighbor in test_step_budget.py.
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "text", ["dpsgd:consensus_every=5", "dpsgd:graph=uniform", "gossipfl", "pc_asgd", "streams:rounds=1"]
+    "text", ["dpsgd:consensus_every=5", slow("dpsgd:graph=uniform"), "gossipfl", slow("pc_asgd"), "streams:rounds=1"]
 )
 def test_gossip_continues_and_resumes_without_two_lost_neighbors(text, tmp_path):
     steps = run(text, workers=4).logs[0].steps
@@ -147,7 +164,7 @@ def test_gossip_continues_and_resumes_without_two_lost_neighbors(text, tmp_path)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
+@pytest.mark.parametrize("text", [slow("async_sgd"), "adpsgd"])
 def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
     event = InjectedFault(at=time_into_run(text, 0.3), node=0, action="dies")
     record = run(text, event, task=Digits(), targets=StoppingTargets(evaluate_every=STEPS))
@@ -155,8 +172,10 @@ def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
-@pytest.mark.parametrize("action", ["dies", "leaves"])
+@pytest.mark.parametrize(
+    ("action", "text"),
+    [slow("dies", "async_sgd"), ("dies", "adpsgd"), ("leaves", "async_sgd"), slow("leaves", "adpsgd")],
+)
 def test_node_that_cannot_rejoin_is_reported(text, action):
     when = time_into_run(text, 0.2)
     record = run(text, InjectedFault(at=when, node=1, action=f"{action} for {when!r} s"))

@@ -33,6 +33,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.tasks.registry import get_task
 from geartrain.trainer.loop.trainer import Trainer
+from tests.tiers import slow
 
 CLUSTER = load_cluster("ethernet-10g")
 ROUNDS = 4
@@ -291,19 +292,19 @@ def test_step_that_changes_late_is_costed_exactly(change):
 
 
 @pytest.mark.extended
-@settings(max_examples=20, deadline=None, derandomize=True)
-@given(
-    schedule=st.dictionaries(
-        st.sampled_from(
-            sorted(CHANGES.keys() - {"recomputation"})
-        ),  # a reentrant pass runs a shared layer's hook twice
-        st.lists(st.integers(0, 2), min_size=2, max_size=8),
-        min_size=1,
-        max_size=3,
-    ),
-    optimizer=st.sampled_from(OPTIMIZERS),
-    strategy=st.sampled_from(STRATEGIES),
-)
-@example(schedule={}, optimizer=torch.optim.RAdam, strategy="ddp")  # its operators change in the sixth step
-def test_reuse_equals_costing_every_operator(schedule, optimizer, strategy):
-    check_equal_to_costing_every_operator(schedule, optimizer, strategy)
+@pytest.mark.parametrize("num_examples", [6, slow(20)])
+def test_reuse_equals_costing_every_operator(num_examples):
+    changes = sorted(CHANGES.keys() - {"recomputation"})  # a reentrant pass runs a shared layer's hook twice
+    choices = st.lists(st.integers(0, 2), min_size=2, max_size=8)
+
+    @settings(max_examples=num_examples, deadline=None, derandomize=True)
+    @given(
+        schedule=st.dictionaries(st.sampled_from(changes), choices, min_size=1, max_size=3),
+        optimizer=st.sampled_from(OPTIMIZERS),
+        strategy=st.sampled_from(STRATEGIES),
+    )
+    @example(schedule={}, optimizer=torch.optim.RAdam, strategy="ddp")  # its operators change in the sixth step
+    def check(schedule, optimizer, strategy):
+        check_equal_to_costing_every_operator(schedule, optimizer, strategy)
+
+    check()

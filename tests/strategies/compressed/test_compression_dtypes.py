@@ -23,6 +23,7 @@ from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, resume, train
 from tests.conformance.tasks import CurveFitTask, InfiniteLossTask
 from tests.papers.comm_survey.test_comm_survey import encoded, random_values, run_exchange
+from tests.tiers import matrix_case
 
 HALF_DTYPES = [torch.bfloat16, torch.float16]
 STRATEGIES = [
@@ -89,8 +90,15 @@ class MixedDtypeTask(Task):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("workers", [2, 3, 5, 16])
-@pytest.mark.parametrize("text", STRATEGIES)
+# CI runs every strategy on two and three workers, and a sparse and a blockwise codec on more.
+@pytest.mark.parametrize(
+    ("text", "workers"),
+    [
+        matrix_case(text, workers, in_ci=workers <= 3 or text.startswith(("gtop_k", "ddp:codec=int8")))
+        for text in STRATEGIES
+        for workers in (2, 3, 5, 16)
+    ],
+)
 def test_workers_agree_with_mixed_dtypes_and_unused_parameter(text, workers):
     results = train(SIMULATED, parse(text), MixedDtypeTask(), workers, steps=3, batch=workers)
     first = results[0]["weights"]

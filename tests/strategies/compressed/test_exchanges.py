@@ -12,6 +12,7 @@ from geartrain.strategies import parse
 from geartrain.trainer.loop.trainer import Trainer
 from tests.comm.collectives.test_times import STAR, make_cluster
 from tests.papers.ps_p2p_ring.test_ps_p2p_ring import LinearStackTask, step_time
+from tests.tiers import slow
 
 
 def simulated_and_predicted(settings, cluster, workers):
@@ -53,10 +54,11 @@ def test_hierarchical_beats_ring_on_multi_device_nodes():
     assert steps["hierarchical"] < steps["ring"]
 
 
+# CI takes three workers, which also need the extra rounds of the algorithms for powers of two.
 @pytest.mark.extended
 @pytest.mark.parametrize("algorithm", [None, "ring", "halving_doubling", "recursive_doubling", "tree"])
 @pytest.mark.parametrize("settings", ["bucket_size=270kB", "overlap=false,bucket_size=none"])
-@pytest.mark.parametrize("workers", [3, 4])
+@pytest.mark.parametrize("workers", [3, slow(4)])
 def test_step_time_matches_cost_model_for_native_algorithms(algorithm, settings, workers):
     """Some algorithms leave a rank's link idle at times, so bytes and latencies alone are not enough."""
     cluster = STAR.model_copy(update={"collectives": CollectivesConfig(all_reduce=algorithm)})

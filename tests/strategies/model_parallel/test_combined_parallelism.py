@@ -7,12 +7,14 @@ from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import resume, train
 from tests.conformance.test_conformance import equal
 from tests.strategies.model_parallel.pipelines import PairedLinearTask
+from tests.tiers import matrix_case
 
 COMBINATIONS = ["fsdp:tp=2", "pipeline:pp=2,tp=2", "pipeline:pp=2,fsdp=true"]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", COMBINATIONS)
+# CI's cases have all three axes between them.
+@pytest.mark.parametrize("text", [matrix_case(text, in_ci="fsdp" in text) for text in COMBINATIONS])
 def test_resumes_exactly(text):
     whole = train(SIMULATED, parse(text), PairedLinearTask(), 4, steps=2)
     saved = train(SIMULATED, parse(text), PairedLinearTask(), 4, steps=1)
@@ -24,7 +26,8 @@ def test_resumes_exactly(text):
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize("text", COMBINATIONS)
+# In CI, execution/test_layouts.py combines the other pairs of axes on real processes.
+@pytest.mark.parametrize("text", [matrix_case(text, in_ci="fsdp" not in text) for text in COMBINATIONS])
 def test_real_run_matches_simulation(text):
     """No sum has more than two terms, so that their order does not matter."""
     real, simulated = (

@@ -25,6 +25,7 @@ from tests.strategies.model_parallel.pipelines import (
     with_infinite_target,
 )
 from tests.strategies.model_parallel.test_tensor_parallel import model
+from tests.tiers import slow
 
 SCHEDULES = {
     "gpipe": "pipeline:pp=2,schedule=gpipe",
@@ -44,7 +45,7 @@ def test_losses_match_synchronous(schedule):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", ["pipeline:pp=2,tp=2", "pipeline:tp=2,schedule=zero_bubble"])
+@pytest.mark.parametrize("text", [slow("pipeline:pp=2,tp=2"), "pipeline:tp=2,schedule=zero_bubble"])
 def test_pipeline_with_tp_matches_single_process_losses(text):
     shared, plain = (
         train(SIMULATED, parse(one), PairedLinearTask(), n, steps=2, batch=16) for one, n in ((text, 4), ("single", 1))
@@ -54,8 +55,15 @@ def test_pipeline_with_tp_matches_single_process_losses(text):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("text", [SCHEDULES["1f1b"], SCHEDULES["zero_bubble"]])
-@pytest.mark.parametrize("shard", ["true", "false"])
+@pytest.mark.parametrize(
+    ("shard", "text"),
+    [
+        ("true", SCHEDULES["1f1b"]),
+        slow("true", SCHEDULES["zero_bubble"]),
+        slow("false", SCHEDULES["1f1b"]),
+        ("false", SCHEDULES["zero_bubble"]),
+    ],
+)
 def test_tied_weights_across_stages_match_synchronous_losses(text, shard):
     """Each has a copy of it, and all copies stay equal."""
     piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), TiedWeightsTask(width=3), 4, steps=3, batch=16)

@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, StrategyError, TaskError
+from tests.tiers import matrix_case, slow
 
 STEPS = 5
 FIRST_CHANGE = 2
@@ -152,7 +153,7 @@ def test_supported_change_in_forward_matches_plain_loop(strategy, change):
     ("strategy", "change", "name"),
     [
         *[("fsdp", change, "layers.0.weight") for change in AVERAGES],
-        ("zero1", average_through_data, "layers.0.weight"),
+        slow("zero1", average_through_data, "layers.0.weight"),
         ("dear", average_in_place, "layers.0.weight"),
         ("dear", clamp_by_rebinding, "layers.1.weight"),
         ("parameter_server", clamp_by_rebinding, "layers.1.weight"),
@@ -386,8 +387,14 @@ def scale_by_first_row(model, _):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("after_step", [limit_norm, clamp_to_largest, accumulate_gradient, scale_by_first_row])
-@pytest.mark.parametrize("strategy", ["fsdp", "zero1"])
+@pytest.mark.parametrize(
+    ("strategy", "after_step"),
+    [
+        matrix_case(strategy, after_step, in_ci=strategy == "fsdp" or after_step is accumulate_gradient)
+        for strategy in ("fsdp", "zero1")
+        for after_step in (limit_norm, clamp_to_largest, accumulate_gradient, scale_by_first_row)
+    ],
+)
 def test_after_step_reads_whole_tensors_from_shards(strategy, after_step):
     assert_matches_plain_loop(strategy, Model, after_step)
 
@@ -421,7 +428,7 @@ def anneal(model, step):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+@pytest.mark.parametrize("strategy", [slow("ddp"), "fsdp"])
 def test_attributes_that_after_step_changes_survive_resumes(strategy, tmp_path):
     for steps in (2, 3, STEPS):
         resumed = train(strategy, Annealed, {"steps": steps, "out": tmp_path, "resume": True}, after_step=anneal)

@@ -14,6 +14,7 @@ from torch.utils.data import IterableDataset
 import geartrain as gt
 from geartrain.common.errors import GeartrainError
 from geartrain.simulator.cluster import Cluster, InjectedFault
+from tests.tiers import slow
 
 BATCH = 8
 STEPS = 24
@@ -121,7 +122,7 @@ def test_workers_share_a_stream_and_take_local_steps():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", [ASYNC_SGD, ADPSGD, "dpsgd_hybrid"])
+@pytest.mark.parametrize("strategy", [ASYNC_SGD, ADPSGD, slow("dpsgd_hybrid")])
 def test_the_schedule_follows_the_job(strategy):
     def first_half_only(optimizer):
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step < STEPS // 2))
@@ -130,8 +131,9 @@ def test_the_schedule_follows_the_job(strategy):
     assert uses(result).sum().item() == pytest.approx(SAMPLES / 2)
 
 
+# CI takes one strategy with a server and one without.
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", [ASYNC_SGD, "apam", ADPSGD, "dpsgd_hybrid"])
+@pytest.mark.parametrize("strategy", [ASYNC_SGD, slow("apam"), ADPSGD, slow("dpsgd_hybrid")])
 def test_simulated_throughputs_add_up(strategy):
     equal = train(strategy, (0.01,) * 4)
     unequal = train(strategy, [0.01 * speed for speed in STRAGGLER])
@@ -151,8 +153,9 @@ def test_evaluations_see_the_job_at_one_moment_and_do_not_change_it(strategy, sc
         assert result.timing.evaluation_times[steps] <= 1.1 * result.timing.training_time * steps / STEPS
 
 
+# CI takes one strategy with a server and one without. The conformance suite resumes all, under jitter.
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", [ASYNC_SGD, "dpsgd_hybrid", "adpsgd:hierarchical=true", "pc_asgd"])
+@pytest.mark.parametrize("strategy", [ASYNC_SGD, slow("dpsgd_hybrid"), "adpsgd:hierarchical=true", slow("pc_asgd")])
 def test_resume_is_exact_on_unequal_nodes(strategy, tmp_path):
     options = {"devices_per_node": 2, "workers": 3, "checkpoint_every": 2}
     whole = train(strategy, (0.3, 1.0), steps=5, out=tmp_path / "whole", **options)
@@ -162,7 +165,7 @@ def test_resume_is_exact_on_unequal_nodes(strategy, tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("before", "after"), [(4, 2), (4, 1), (1, 4)])
+@pytest.mark.parametrize(("before", "after"), [(4, 2), slow(4, 1), (1, 4)])
 def test_other_workers_continue_the_sample_order(before, after, tmp_path):
     options = {"out": tmp_path, "checkpoint_every": 12}
     train(ASYNC_SGD, STRAGGLER[:before], steps=12, **options)

@@ -16,7 +16,8 @@ from geartrain.common.errors import ConfigurationError, OutputError, RunError
 from geartrain.core.task.evaluation import evaluate_metrics
 from geartrain.reports.loader import read_run
 from geartrain.strategies import general_strategies
-from tests.conformance.cases import trainer_cases
+from tests.conformance.cases import FAMILY_STRATEGIES, variants_for_check
+from tests.tiers import matrix_case
 
 INPUTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
 TARGETS = INPUTS.sin()
@@ -70,8 +71,18 @@ def test_result_matches_plain_loop(strategy, tmp_path):
     assert {update.step: update.evaluation for update in updates if update.evaluation} == result.quality.evaluations
 
 
+RESUMED_ELSEWHERE = {text.partition(":")[0] for text in variants_for_check("resume")}
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("name", trainer_cases(general_strategies()))
+# CI runs one strategy per family, and those that the conformance suite does not resume.
+@pytest.mark.parametrize(
+    "name",
+    [
+        matrix_case(name, in_ci=name in FAMILY_STRATEGIES or name not in RESUMED_ELSEWHERE)
+        for name in general_strategies()
+    ],
+)
 def test_returned_model_is_the_evaluated_one(name, tmp_path):
     """The second call resumes after the last step, as after a crash during the final evaluation."""
     options = {"strategy": name, "workers": 1 if name == "single" else 2, "batch": 32, "steps": 3, "out": tmp_path}

@@ -12,6 +12,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
+from tests.tiers import matrix_case, slow
 
 
 def test_diloco_over_fsdp_equals_diloco_over_unsharded_replicas():
@@ -22,9 +23,19 @@ def test_diloco_over_fsdp_equals_diloco_over_unsharded_replicas():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("axis", ["dp_shard", "pp"])
 @pytest.mark.parametrize(
-    "text", ["local_sgd:period=2", "dpsgd", "pipe_sgd", "cocod_sgd:period=2", "local_sgd:warmup=2"]
+    ("text", "axis"),
+    [
+        matrix_case(text, axis, in_ci=axis == axis_in_ci)
+        for text, axis_in_ci in {
+            "local_sgd:period=2": "pp",
+            "dpsgd": "pp",
+            "pipe_sgd": "dp_shard",
+            "cocod_sgd:period=2": "dp_shard",
+            "local_sgd:warmup=2": "dp_shard",
+        }.items()
+        for axis in ("dp_shard", "pp")
+    ],
 )
 def test_elementwise_strategy_ignores_sharding(text, axis):
     recipe = mlp_recipe(residual_mlp, steps=4)
@@ -38,12 +49,12 @@ def test_elementwise_strategy_ignores_sharding(text, axis):
         "top_k:density=0.3",
         "qsgd",
         "powersgd",
-        "ddp:codec=int8,error_feedback=true",
+        slow("ddp:codec=int8,error_feedback=true"),
         "gossipfl",
         "sparta:density=0.3",
-        "streaming_diloco:period=2,fragments=2,delay=0",
+        slow("streaming_diloco:period=2,fragments=2,delay=0"),
         "diloco:period=2,delay=1,codec=int8,block_size=4,error_feedback=true",
-        "daso:period=2,codec=int8",
+        slow("daso:period=2,codec=int8"),
     ],
 )
 def test_lossy_strategy_keeps_tensor_parallel_copies_equal(text):
@@ -92,7 +103,7 @@ def test_replicas_that_differ_resume_exactly(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "text", ["diloco:period=2", "diloco:period=2,delay=1,outer_optimizer=adam", "ddp", "pipe_sgd", "dpsgd"]
+    "text", [slow("diloco:period=2"), "diloco:period=2,delay=1,outer_optimizer=adam", "ddp", slow("pipe_sgd"), "dpsgd"]
 )
 def test_attach_to_fully_shard_equals_unsharded_replicas(text):
     def main(ctx):

@@ -14,6 +14,7 @@ from geartrain.simulator.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.execution import full_model
 from tests.simulator.emulated.support import cluster
+from tests.tiers import slow
 
 WIDTH = 256
 WEIGHT_BYTES = 4 * WIDTH * WIDTH  # of each of the four blocks
@@ -122,7 +123,7 @@ def test_a_frozen_weight_that_has_changed_is_not_rebuilt():
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "workers"),
-    [("fsdp", 3), ("tensor_parallel", 2), ("parallel:dp_shard=2,tp=2", 4), ("parallel:dp_shard=2,pp=2", 4)],
+    [("fsdp", 3), ("tensor_parallel", 2), slow("parallel:dp_shard=2,tp=2", 4), ("parallel:dp_shard=2,pp=2", 4)],
 )
 def test_a_few_samples_go_to_the_weights(text, workers):
     found, expected, num_bytes = evaluate(text, make_task(generates, is_frozen=False, inputs=INPUTS[:2]), workers)

@@ -19,7 +19,7 @@ from geartrain.trainer.loop.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
-from tests.tiers import seeds
+from tests.tiers import seeds, slow
 
 
 def random_layout(rng, *, experts):
@@ -66,7 +66,7 @@ def random_layout(rng, *, experts):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", seeds(16, in_ci=6))
+@pytest.mark.parametrize("seed", seeds(16, in_ci=2))
 def test_random_layout_matches_plain_loop(seed):
     rng, name = random.Random(seed), "mixtral" if seed % 2 else "llama"
     strategy, workers = random_layout(rng, experts=name == "mixtral")
@@ -120,11 +120,20 @@ class InTurn:
         return [main(ctx) for main in self.mains]
 
 
+REAL_LAYOUTS_IN_CI = [
+    "hsdp:dp_shard=2",
+    "zero3:tp=2",
+    "pipeline:pp=2,fsdp=true,schedule=zero_bubble,activation_checkpoint=full",
+]
+"""Together, these have each axis that the `LAYOUTS` have."""
+
+
 @pytest.mark.multi
 @pytest.mark.extended
-def test_real_processes_match_plain_loop():
+@pytest.mark.parametrize("layouts", [REAL_LAYOUTS_IN_CI, slow(LAYOUTS)], ids=["each axis", "all"])
+def test_real_processes_match_plain_loop(layouts):
     recipe = mlp_recipe(residual_mlp)
-    for states in real_engine().run(InTurn([recipe.main(text, 4) for text in LAYOUTS]), CLUSTER, workers=4).results:
+    for states in real_engine().run(InTurn([recipe.main(text, 4) for text in layouts]), CLUSTER, workers=4).results:
         assert_all_close(states, recipe.plain().state_dict())
 
 
@@ -149,7 +158,14 @@ class Irregular(nn.Module):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "text",
-    ["parallel", "fsdp", "zero1:num_microbatches=2", "pipeline", "pipeline:pp=2,fsdp=true", "tensor_parallel:tp=2"],
+    [
+        "parallel",
+        "fsdp",
+        "zero1:num_microbatches=2",
+        slow("pipeline"),
+        "pipeline:pp=2,fsdp=true",
+        "tensor_parallel:tp=2",
+    ],
 )
 def test_irregular_parameters(text):
     mlp_recipe(Irregular).check(text, 4)
@@ -197,7 +213,7 @@ def test_recomputation_updates_batch_norm_once():
     "text",
     [
         "fsdp:param_dtype=bf16",
-        "hsdp:dp_shard=2,reduce_dtype=bf16",
+        slow("hsdp:dp_shard=2,reduce_dtype=bf16"),
         "parallel:pp=2,param_dtype=bf16",
         "parallel:param_dtype=bf16,reduce_dtype=bf16",
     ],

@@ -13,6 +13,7 @@ from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
 from tests.strategies.model_parallel.execution.test_layouts import InTurn
 from tests.strategies.model_parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
+from tests.tiers import slow
 
 MEGATRON = "tp=2,sequence_parallel=true,vocab_parallel=true"
 
@@ -77,7 +78,7 @@ def test_dlrm_with_uneven_tables_matches_plain_loop(ep):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("options", ["tp=2", MEGATRON, "cp=2"])
+@pytest.mark.parametrize("options", [slow("tp=2"), MEGATRON, "cp=2"])
 def test_recomputation_repeats_the_dropout_masks(options):
     recipe = Recipe.of("bert", batch=2, dropout=0.2)
     expected, _ = recipe.train(f"parallel:{options}", 2)
