@@ -2,8 +2,6 @@
 
 import copy
 import logging
-import subprocess
-import sys
 from contextlib import nullcontext
 from functools import partial
 
@@ -19,6 +17,7 @@ import geartrain as gt
 from geartrain.attach.division.batch_division import BatchDivision
 from geartrain.common.errors import GeartrainError
 from tests.job_server import start_server
+from tests.runtime.launch.forked_programs import run_forked, run_forked_torchrun
 from tests.script_nodes import run_nodes, with_two_workers
 from tests.trainer.example_loops import Unattached, flat_weights, make_model
 from tests.trainer.loops import run
@@ -398,9 +397,8 @@ while step < 45:
 if sys.argv[1] != "plain":
     job.finish()
     assert len(x) < 16
-    if not job.is_main:
-        sys.exit()
-torch.save(model.state_dict(), sys.argv[1])
+if sys.argv[1] == "plain" or job.is_main:
+    torch.save(model.state_dict(), sys.argv[1])
 """
 
 
@@ -408,13 +406,14 @@ torch.save(model.state_dict(), sys.argv[1])
 @pytest.mark.multi
 @pytest.mark.timeout(400)
 @pytest.mark.xdist_group("processes")
-def test_under_torchrun_a_script_keeps_its_counter_its_break_and_its_collectives(tmp_path, monkeypatch):
-    monkeypatch.setenv("GEARTRAIN_STRATEGY", "auto:exact=true")
+def test_under_torchrun_a_script_keeps_its_counter_its_break_and_its_collectives(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
-    for command in (["train.py", "plain"], [*torchrun, "train.py", "shared"]):
-        done = subprocess.run([sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=180)
-        assert done.returncode == 0, done.stderr
+    plain = run_forked([tmp_path / "train.py", "plain"], tmp_path, timeout=180)
+    assert plain.returncode == 0, plain.stderr
+    shared = run_forked_torchrun(
+        tmp_path / "train.py", ["shared"], tmp_path, timeout=180, GEARTRAIN_STRATEGY="auto:exact=true"
+    )
+    assert shared.returncode == 0, shared.stderr
     torch.testing.assert_close(torch.load(tmp_path / "shared"), torch.load(tmp_path / "plain"))
 
 

@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.runtime.launch.forked_programs import run_forked_torchrun
+from tests.tiers import slow
+
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
 CASES = {
@@ -19,40 +22,26 @@ CASES = {
 }
 LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "accelerate_loop": "accelerate"}
 SOAK = ("accelerate_loop", "fabric_loop")  # the two trainers are built on these
+DELAYED_DILOCO = "diloco:period=3,delay=2,codec=int8,error_feedback=true"  # it has the most state to resume
 
 
-@pytest.mark.parametrize(
-    "script", [pytest.param(name, marks=pytest.mark.slow) if name in SOAK else name for name in CASES]
-)
-def test_a_library_trains_with_strategies(script, tmp_path):
+@pytest.mark.parametrize("methods", [[DELAYED_DILOCO], slow(["diloco:period=3", "powersgd"])], ids=" ".join)
+@pytest.mark.parametrize("script", [slow(name) if name in SOAK else name for name in CASES])
+def test_a_library_trains_with_strategies(script, methods, tmp_path):
     """`ddp` matches DDP bitwise, other strategies converge, and resumed runs match uninterrupted ones."""
     if importlib.util.find_spec(LIBRARIES[script]) is None:
         pytest.skip(f"{LIBRARIES[script]} is not installed; the extra 'libraries' has it")
     own = CASES[script]
     equal = [case.removeprefix("torch-") for case in own]
-    methods = ["diloco:period=3", "powersgd", "diloco:period=3,delay=2,codec=int8,error_feedback=true"]
     resumed = [f"{method} resume=1" for method in methods]
     automatic = ["auto:exact=true", "auto:exact=true resume=1"]
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        str(HERE / f"{script}.py"),
-    ]
-    done = subprocess.run(
-        [*command, str(tmp_path), *own, *equal, *methods, *resumed, *automatic],
-        capture_output=True,
-        text=True,
-        timeout=1100,
-    )
+    cases = [*own, *equal, *methods, *resumed, *automatic]
+    done = run_forked_torchrun(HERE / f"{script}.py", [tmp_path, *cases], tmp_path, timeout=1100)
     assert done.returncode == 0, done.stdout + done.stderr
     # The ranks share stdout, so a record may follow an unfinished line of the other rank.
     records = map(json.loads, re.findall(r'\{"case".*', done.stdout))
     found = {(record["case"], record["rank"]): record for record in records}
-    assert len(found) == 2 * len([*own, *equal, *methods, *resumed, *automatic])
+    assert len(found) == 2 * len(cases)
 
     def same(case, other):
         return all(
@@ -79,6 +68,5 @@ def test_each_library_can_scale_and_clip_gradients(tmp_path):
 def test_the_trainer_and_lightning_look_ahead_by_the_plain_rule(tmp_path):
     for library in ("lightning", "transformers"):
         pytest.importorskip(library)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    command = [*torchrun, "-m", "tests.integrations.look_ahead_loops", tmp_path]
-    subprocess.run(command, check=True, timeout=600, cwd=HERE.parents[1])
+    done = run_forked_torchrun(HERE / "look_ahead_loops.py", [tmp_path], tmp_path, timeout=600)
+    assert done.returncode == 0, done.stderr

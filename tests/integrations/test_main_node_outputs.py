@@ -2,10 +2,7 @@
 
 import csv
 import json
-import subprocess
-import sys
 from collections import defaultdict
-from pathlib import Path
 
 import pytest
 import torch
@@ -13,6 +10,7 @@ from safetensors.torch import load_file
 
 from tests.integrations import restarted_job
 from tests.integrations.test_elastic_libraries import pytestmark as pytestmark
+from tests.runtime.launch.forked_programs import run_forked
 from tests.tiers import matrix_case
 
 TIMES = ("runtime", "per_second")
@@ -68,8 +66,7 @@ def joined(batches):
 
 @pytest.mark.parametrize("name", [matrix_case(name, in_ci=name == "transformers") for name in restarted_job.SCRIPTS])
 def test_the_main_node_has_the_outputs_of_a_single_process(name, job_server, tmp_path):
-    command = [sys.executable, "-m", restarted_job.__name__, name, job_server.invite_path, tmp_path]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=350)
+    done = run_forked(["-m", restarted_job.__name__, name, job_server.invite_path, tmp_path], tmp_path, timeout=350)
     assert done.returncode == 0, done.stderr[-4000:]
 
     output = tmp_path / "main/output"

@@ -1,11 +1,12 @@
 """Checks on two processes that the Trainer and Lightning save the model that they evaluated, mid-period in DiLoCo."""
 
 import importlib.util
-import subprocess
 import sys
 
 import pytest
 import torch
+
+from tests.runtime.launch.forked_programs import run_forked_torchrun
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(300)]
 
@@ -64,7 +65,7 @@ LIBRARIES = {"transformers": trainer_losses, "lightning": lightning_losses}
 def test_best_checkpoint_has_the_best_metric(library, tmp_path):
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed; the extra 'libraries' has it")
-    done = subprocess.run([sys.executable, __file__, library, tmp_path], capture_output=True, text=True, timeout=280)
+    done = run_forked_torchrun(__file__, [library, tmp_path], tmp_path, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -74,10 +75,4 @@ def check_on_rank(library, folder):
 
 
 if __name__ == "__main__":
-    from torch.distributed.launcher import LaunchConfig, elastic_launch
-
-    # Like torchrun, but forking after the imports, which take most of this test's time.
-    importlib.import_module(f"geartrain.integrations.{sys.argv[1]}")
-    rendezvous = {"rdzv_backend": "c10d", "rdzv_endpoint": "127.0.0.1:0", "local_addr": "127.0.0.1"}
-    config = LaunchConfig(1, 1, 2, run_id="test", max_restarts=0, start_method="fork", **rendezvous)
-    elastic_launch(config, check_on_rank)(*sys.argv[1:])
+    check_on_rank(*sys.argv[1:])

@@ -26,22 +26,26 @@ def free_port() -> int:
     raise RuntimeError(f"found no free port in {PORTS}")
 
 
+def srun_variables(rank, *, tasks, port):
+    """Return the variables of a process that `srun -N1 -n TASKS` starts."""
+    return {
+        "SLURM_JOB_ID": "1",
+        "SLURM_STEP_ID": "0",
+        "SLURM_STEP_NODELIST": "n1",
+        "SLURM_STEP_NUM_TASKS": str(tasks),
+        "SLURM_STEP_TASKS_PER_NODE": str(tasks),
+        "SLURM_PROCID": str(rank),
+        "SLURM_LOCALID": str(rank),
+        "SLURM_NODEID": "0",
+        "MASTER_PORT": str(port),
+    }
+
+
 def srun(command, folder, *, tasks, port):
     """Start the processes that `srun -N1 -n TASKS COMMAND` would, each with its own pipes."""
     started = []
     for rank in range(tasks):
-        launch_env = {
-            "SLURM_JOB_ID": "1",
-            "SLURM_STEP_ID": "0",
-            "SLURM_STEP_NODELIST": "n1",
-            "SLURM_STEP_NUM_TASKS": str(tasks),
-            "SLURM_STEP_TASKS_PER_NODE": str(tasks),
-            "SLURM_PROCID": str(rank),
-            "SLURM_LOCALID": str(rank),
-            "SLURM_NODEID": "0",
-            "MASTER_PORT": str(port),
-        }
-        environ = {**os.environ, "PYTHONPATH": python_path(ROOT), **launch_env}
+        environ = {**os.environ, "PYTHONPATH": python_path(ROOT), **srun_variables(rank, tasks=tasks, port=port)}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         started.append(subprocess.Popen(command, cwd=folder, env=environ, **pipes))
     return started

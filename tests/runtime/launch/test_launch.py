@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.core.task.fingerprint import CHANGED_DATA_NOTE
-from tests.runtime.launch.launching import free_port, srun
+from tests.runtime.launch.forked_programs import run_forked_together
+from tests.runtime.launch.launching import free_port, srun, srun_variables
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
@@ -15,15 +16,10 @@ pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(600),
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("launch")
-    processes = srun(
-        [sys.executable, Path(__file__).with_name("launched_script.py")], folder, tasks=3, port=free_port()
-    )
-    try:
-        errors = [process.communicate(timeout=500)[1] for process in processes]
-    finally:
-        for process in processes:
-            process.kill()
-    assert [process.returncode for process in processes] == [0, 0, 0], "\n".join(errors)
+    port = free_port()
+    variables = [srun_variables(rank, tasks=3, port=port) for rank in range(3)]
+    processes = run_forked_together([Path(__file__).with_name("launched_script.py")], folder, variables, timeout=500)
+    assert [process.returncode for process in processes] == [0, 0, 0], "\n".join(each.stderr for each in processes)
     return [json.loads((folder / f"rank-{rank}.json").read_text()) for rank in range(3)]
 
 

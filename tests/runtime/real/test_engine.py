@@ -13,6 +13,7 @@ from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.seeding import derive_seed
 from geartrain.core.services import ServicePlacement
 from geartrain.core.trace.rank_log import RunRecord
+from geartrain.runtime.launch import local_launcher
 from geartrain.runtime.real.engine import RealEngine
 from geartrain.simulator.cluster.files import load_cluster
 from geartrain.simulator.engine import RealEngineAdapter
@@ -32,6 +33,7 @@ def run(main, workers: int = 2, services: int = 0, **options) -> RunRecord:
 def test_a_forked_process_starts_its_own_ranks():
     def run_in_child():
         gc.freeze()  # collecting what earlier tests have left, such as a process group, would hang after a fork
+        local_launcher.PRELOADED_MODULES = ["torch"]  # its fork server needs no library of the other tests
         assert run(programs.parent_process).results != servers
 
     servers = run(programs.parent_process).results

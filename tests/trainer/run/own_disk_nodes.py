@@ -1,4 +1,4 @@
-"""The program of each host in test_node_disks.py. One launch runs many trainings, since starting it is slow."""
+"""The program of each host in test_node_disks.py."""
 
 import json
 import os
@@ -24,6 +24,7 @@ from tests.trainer.run.chosen_ranks import choosing_ranks
 
 RANK = int(os.environ["RANK"])
 INPUTS = torch.linspace(-1, 1, 512).view(64, 8).sin()
+PIPELINE = "pipeline:num_microbatches=2,split_points=1"
 
 
 def make_task(width=8, model=None, **options):
@@ -52,18 +53,13 @@ def summary(result):
     }
 
 
-def resume():
-    results = {}
-    for strategy, text in (("diloco", "diloco:period=4"), ("ddp", "ddp")):
-        results[f"{strategy} whole"] = summary(train(f"{strategy} whole", ["shared"] * 2, text, 12))
-    cases = {"diloco same": "ab", "diloco swapped": "ba", "diloco first is new": "cb", "ddp first is new": "cb"}
-    for name, hosts in {**cases, "ddp first is behind": "ab"}.items():
-        text = "diloco:period=4" if name.startswith("diloco") else "ddp"
-        train(name, "ab", text, 6)
-        if name.endswith("behind") and RANK == 0:
-            shutil.rmtree(Path(name, "a/run/checkpoints/step-00000006"))
-        results[name] = summary(train(name, hosts, text, 12))
-    return results
+def resume(strategy, name):
+    whole = train("whole", ["shared"] * 2, strategy, 12)
+    train(name, "ab", strategy, 6)
+    if name == "first is behind" and RANK == 0:
+        shutil.rmtree(Path(name, "a/run/checkpoints/step-00000006"))
+    hosts = {"swapped": "ba", "first is new": "cb"}.get(name, "ab")
+    return {"whole": summary(whole), name: summary(train(name, hosts, strategy, 12))}
 
 
 def layouts():
@@ -90,25 +86,33 @@ def layouts():
     return results
 
 
-def stages():
-    pipeline = "pipeline:num_microbatches=2,split_points=1"
-    results = {"whole": summary(train("whole", ["shared"] * 2, pipeline, 9))}
-    for name, nodes in {"same": "ab", "swapped": "ba", "behind": "ab", "damaged": "ab"}.items():
-        train(name, "ab", pipeline, 6)
-        if name == "behind" and RANK == 0:
-            shutil.rmtree("behind/a/run/checkpoints/step-00000006")
-        if name == "damaged" and RANK == 1:
-            Path("damaged/b/run/checkpoints/step-00000006/__1_0.distcp").write_bytes(b"")
-        results[name] = summary(train(name, nodes, pipeline, 9))
+def stages(*names):
+    results = {"whole": summary(train("whole", ["shared"] * 2, PIPELINE, 9))}
+    for name in names:
+        results[name] = summary(resume_after_refusals() if name == "refused" else resume_stages(name))
+    return results
 
-    train("refused", "ab", pipeline, 3)
+
+def resume_stages(name):
+    train(name, "ab", PIPELINE, 6)
+    if name == "behind" and RANK == 0:
+        shutil.rmtree("behind/a/run/checkpoints/step-00000006")
+    if name == "damaged" and RANK == 1:
+        Path("damaged/b/run/checkpoints/step-00000006/__1_0.distcp").write_bytes(b"")
+    return train(name, "ba" if name == "swapped" else "ab", PIPELINE, 9)
+
+
+def resume_after_refusals():
+    train("refused", "ab", PIPELINE, 3)
     for nodes in ("ac", "cb", "aa"):
         with pytest.raises(ConfigurationError, match="pipeline stages"):
-            train("refused", nodes, pipeline, 9)
-    results["refused"] = summary(train("refused", "ab", "pipeline:num_microbatches=4,split_points=1", 9))
+            train("refused", nodes, PIPELINE, 9)
+    return train("refused", "ab", "pipeline:num_microbatches=4,split_points=1", 9)
 
+
+def best_stages():
     task = make_task(eval_data=list(INPUTS), metrics=lambda model, batch: {"score": (model(batch) - 1).square().mean()})
-    best = train("best", "ab", pipeline, 4, task, keep_best="score", evaluate_every=1)
+    best = train("best", "ab", PIPELINE, 4, task, keep_best="score", evaluate_every=1)
     if RANK == 0:
         assert best.quality.best_step == 1
         assert task.evaluate(best.best_model) == pytest.approx(best.quality.evaluations[1])
@@ -116,14 +120,17 @@ def stages():
     else:
         with pytest.raises(ConfigurationError, match="rank 0"):
             _ = best.model
+    return {}
 
-    # The small node changes before the resume, but the stages must stay on their disks.
+
+def small_node():
+    """The small node changes before the resume, but the stages must stay on their disks."""
     task = make_task(model=lambda: nn.Sequential(*(nn.Linear(8, 8) for _ in range(4))))
     for small_rank, steps in ((1, 3), (0, 4)):
         memory = 4000 if small_rank == RANK else 2**30
         with mock.patch.object(stage_memory, "available_memory_bytes", return_value=memory):
-            results["small node"] = summary(train("small node", "ab", "pipeline:num_microbatches=2", steps, task))
-    return results
+            result = train("small node", "ab", "pipeline:num_microbatches=2", steps, task)
+    return summary(result)
 
 
 def standby_stages():
@@ -227,6 +234,8 @@ if __name__ == "__main__":
         "resume": resume,
         "layouts": layouts,
         "stages": stages,
+        "best stages": best_stages,
+        "small node": small_node,
         "auto stages": auto_stages,
         "killed stage": killed_stage,
         "different weights": different_weights,

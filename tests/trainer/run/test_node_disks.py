@@ -1,10 +1,8 @@
 """Tests of hosts that share no storage. A host is a launched process with a working folder of its own."""
 
 import json
-import os
 import subprocess
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,9 +11,10 @@ from safetensors.torch import load_file
 
 from geartrain.checkpoint.files import list_checkpoints
 from geartrain.checkpoint.final_model import read_final_weights
-from tests.python_path import python_path
+from tests.runtime.launch.forked_programs import run_forked_together
 from tests.runtime.launch.launching import ROOT, free_port
 from tests.tasks.test_causal_lm import random_chats, save_chat_model, write_jsonl
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
@@ -24,20 +23,10 @@ PROGRAM = Path(__file__).with_name("own_disk_nodes.py")
 
 def launch(folder, scenario, *arguments, num_hosts=2, fails=False):
     """Run a scenario of `PROGRAM` on all hosts, and return what the first one has recorded."""
-    environ = {
-        **os.environ,
-        "PYTHONPATH": python_path(ROOT),
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(free_port()),
-    }
-    environ |= {"WORLD_SIZE": str(num_hosts), "OMP_NUM_THREADS": "1"}
-    with ExitStack() as stack:
-        processes = []
-        for rank in range(num_hosts):
-            command = [sys.executable, PROGRAM, scenario, *arguments]
-            processes.append(subprocess.Popen(command, cwd=folder, env={**environ, "RANK": str(rank)}))
-            stack.callback(processes[-1].kill)
-        assert [process.wait(600) != 0 for process in processes] == [fails] * num_hosts
+    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(num_hosts)}
+    variables = [common | {"RANK": str(rank)} for rank in range(num_hosts)]
+    hosts = run_forked_together([PROGRAM, scenario, *arguments], folder, variables, timeout=600)
+    assert [host.returncode != 0 for host in hosts] == [fails] * num_hosts, "\n".join(host.stderr for host in hosts)
     if fails:
         return None
     return json.loads((folder / "results.json").read_text())
@@ -48,34 +37,56 @@ def weights(folder):
 
 
 @pytest.mark.extended
-def test_hosts_resume_from_their_own_disks(tmp_path):
-    results = launch(tmp_path, "resume")
-    expected = results["diloco whole"]
-    for name in ("diloco same", "diloco swapped"):  # in the middle of a period, where the replicas differ
-        assert results[name] == {"resumed_from": 6, "losses": expected["losses"]}
-        for host in "ab":
-            torch.testing.assert_close(
-                weights(tmp_path / name / host), weights(tmp_path / "diloco whole" / "shared"), rtol=0, atol=0
-            )
-    expected = results["ddp whole"]
-    for name in ("ddp first is new", "ddp first is behind"):
-        assert results[name]["resumed_from"] == 6
-        assert results[name]["losses"] == pytest.approx(expected["losses"], rel=1e-6)
-        torch.testing.assert_close(weights(tmp_path / name / "b"), weights(tmp_path / "ddp whole" / "shared"))
-    assert results["diloco first is new"]["resumed_from"] == 6
-    assert len(results["diloco first is new"]["losses"]) == 12
+@pytest.mark.parametrize("name", ["swapped", slow("same")])
+def test_hosts_resume_their_replicas_from_their_own_disks(name, tmp_path):
+    """They stop in the middle of a period, where the replicas differ."""
+    results = launch(tmp_path, "resume", "diloco:period=4", name)
+    assert results[name] == {"resumed_from": 6, "losses": results["whole"]["losses"]}
+    for host in "ab":
+        expected = weights(tmp_path / "whole" / "shared")
+        torch.testing.assert_close(weights(tmp_path / name / host), expected, rtol=0, atol=0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["first is new", slow("first is behind")])
+def test_the_first_host_gets_the_checkpoint_of_another(name, tmp_path):
+    results = launch(tmp_path, "resume", "ddp", name)
+    assert results[name]["resumed_from"] == 6
+    assert results[name]["losses"] == pytest.approx(results["whole"]["losses"], rel=1e-6)
+    torch.testing.assert_close(weights(tmp_path / name / "b"), weights(tmp_path / "whole" / "shared"))
+
+
+@pytest.mark.slow  # CI replaces the first host under `ddp`
+def test_a_new_first_host_resumes_without_its_replica(tmp_path):
+    result = launch(tmp_path, "resume", "diloco:period=4", "first is new")["first is new"]
+    assert result["resumed_from"] == 6
+    assert len(result["losses"]) == 12
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-def test_pipeline_stages_resume_from_their_last_common_checkpoint(tmp_path):
-    results = launch(tmp_path, "stages")
-    for name, step in {"same": 6, "swapped": 6, "behind": 3, "damaged": 3, "refused": 3}.items():
+@pytest.mark.parametrize(
+    "steps",
+    [{"swapped": 6, "damaged": 3, "refused": 3}, slow({"same": 6, "behind": 3})],
+    ids=", ".join,
+)
+def test_pipeline_stages_resume_from_their_last_common_checkpoint(steps, tmp_path):
+    results = launch(tmp_path, "stages", *steps)
+    for name, step in steps.items():
         assert results[name] == {"resumed_from": step, "losses": pytest.approx(results["whole"]["losses"], rel=1e-5)}
         first, second = "ba" if name == "swapped" else "ab"
         torch.testing.assert_close(weights(tmp_path / name / first), weights(tmp_path / "whole" / "shared"))
         assert not (tmp_path / name / second / "run" / "model").exists()
-    assert results["small node"]["resumed_from"] == 3
+
+
+@pytest.mark.extended
+def test_the_first_host_collects_the_best_model_of_the_stages(tmp_path):
+    launch(tmp_path, "best stages")
+
+
+@pytest.mark.extended
+def test_stages_stay_on_their_disks_when_another_node_becomes_the_small_one(tmp_path):
+    assert launch(tmp_path, "small node")["resumed_from"] == 3
     assert read_final_weights(tmp_path / "small node" / "b" / "run" / "final-weights").keys() == {"3.weight", "3.bias"}
 
 
