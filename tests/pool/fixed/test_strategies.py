@@ -1,10 +1,8 @@
 """Strategies on three machines with empty folders train the weights that they do under torchrun."""
 
 import json
-import os
-import subprocess
-import sys
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 import torch
@@ -15,7 +13,8 @@ from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.pool import machines as machines_module
 from tests.pool.machines import Machines
 from tests.python_path import python_path
-from tests.runtime.launch.launching import ROOT, free_port
+from tests.runtime.launch.forked_programs import run_forked_torchrun
+from tests.runtime.launch.launching import ROOT
 
 PROGRAM = "tests.pool.fixed.each_strategy"
 
@@ -54,10 +53,9 @@ def train_on_pool(root, names, monkeypatch, *, behind_nat):
 
 def train_under_torchrun(folder, names):
     folder.mkdir()
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=3", "--master-addr=127.0.0.1"]
-    variables = {"PYTHONPATH": python_path(ROOT), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    command += [f"--master-port={free_port()}", "-m", PROGRAM, *names]
-    subprocess.run(command, cwd=folder, env=os.environ | variables, check=True)
+    script = Path(__file__).with_name("each_strategy.py")
+    done = run_forked_torchrun(script, names, folder, timeout=60 * len(names), processes=3, GLOO_SOCKET_IFNAME="lo")
+    assert done.returncode == 0, done.stderr
 
 
 def is_deterministic(name):
@@ -84,6 +82,13 @@ def check(root, names, monkeypatch, *, behind_nat):
 
 
 @pytest.mark.extended
+@pytest.mark.multi
+@pytest.mark.timeout(600)
+def test_collectives_messages_between_peers_and_a_server(tmp_path, monkeypatch):
+    check(tmp_path, ["fsdp", "dpsgd", "parameter_server"], monkeypatch, behind_nat=False)
+
+
+@pytest.mark.slow  # to the pool, the families differ only in how they communicate
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_one_strategy_of_each_family(tmp_path, monkeypatch):

@@ -1,10 +1,8 @@
 """`geartrain run --nodes`, with a pool of real processes. torchrun on one disk is the reference."""
 
 import json
-import os
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -13,6 +11,7 @@ import torch
 
 from geartrain.runtime.launch.loopback import LOOPBACK_ENV
 from tests.pool.machines import PATIENCE, Machines
+from tests.runtime.launch.forked_programs import run_forked_torchrun
 from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(400)]
@@ -66,10 +65,9 @@ def project(pool):
     return pool.folder("main")
 
 
-def torchrun(folder, *arguments):
-    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
-    command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", *arguments]
-    subprocess.run(command, cwd=folder, env=os.environ | LOOPBACK_ENV, check=True, timeout=PATIENCE)
+def torchrun(folder, script, *arguments):
+    done = run_forked_torchrun(script, arguments, folder, timeout=PATIENCE, **LOOPBACK_ENV)
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_program_survives_a_kill_resumes_and_equals_torchrun(pool, project, tmp_path):

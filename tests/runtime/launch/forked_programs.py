@@ -25,9 +25,9 @@ def run_forked(arguments, folder, *, timeout, **variables):
     return done
 
 
-def run_forked_torchrun(script, arguments, folder, *, timeout, **variables):
+def run_forked_torchrun(script, arguments, folder, *, timeout, processes=2, **variables):
     """Run a script under torchrun. It must not call `sys.exit`: with forks, torchrun waits for a return value."""
-    command = [*TORCHRUN, "--nproc-per-node=2", "--run-path", script, *arguments]
+    command = [*TORCHRUN, f"--nproc-per-node={processes}", "--run-path", script, *arguments]
     return run_forked(command, folder, timeout=timeout, **variables)
 
 
