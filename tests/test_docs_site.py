@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.reports.test_browser import BROWSER, FLAGS
+from tests.tiers import slow
 
 pytestmark = [
     pytest.mark.multi,
@@ -17,13 +18,12 @@ pytestmark = [
     pytest.mark.skipif(importlib.util.find_spec("mkdocs") is None, reason="mkdocs is not installed"),
 ]
 
-SAMPLE_PAGES = (
-    "index",
+# The front page, a guide, and a page with wide tables.
+MAIN_PAGES = ("index", "train/own-loop", "reference/leaderboard")
+OTHER_PAGES = (
     "job/predict",
-    "train/own-loop",
     "explanation/architecture",
     "reference/api",
-    "reference/leaderboard",
     "reference/papers",
     "reference/papers/gear-training",
 )
@@ -53,8 +53,9 @@ def test_site_builds_without_warnings(site):
 
 @pytest.mark.extended
 @pytest.mark.skipif(BROWSER is None, reason="chromium is not installed")
-def test_pages_fit_phone_and_desktop_widths(site, tmp_path):
-    frames = [f'<iframe src="{page}.html" width="{width}"></iframe>' for page in SAMPLE_PAGES for width in (375, 1280)]
+@pytest.mark.parametrize("pages", [MAIN_PAGES, slow(OTHER_PAGES)], ids=["main", "other"])
+def test_pages_fit_phone_and_desktop_widths(pages, site, tmp_path):
+    frames = [f'<iframe src="{page}.html" width="{width}"></iframe>' for page in pages for width in (375, 1280)]
     probe = site / "probe.html"
     probe.write_text(OVERFLOW_PROBE + "".join(frames))
     flags = [*FLAGS, "--allow-file-access-from-files", f"--user-data-dir={tmp_path}", "--dump-dom"]

@@ -128,7 +128,7 @@ for path in sorted(Path("geartrain").rglob("*.py")):
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow  # CI checks that no file of the core names a part
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_every_module_of_the_core_imports(run_core):
@@ -175,7 +175,7 @@ print(json.dumps([len(trained.quality.losses), "fsdp" in page, bool(checked), gt
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow  # CI runs the commands, which call these functions
 @pytest.mark.multi
 @pytest.mark.timeout(600)
 def test_functions_work_without_the_parts(run_core):

@@ -21,6 +21,7 @@ from geartrain.checkpoint.finished_runs import remove_run
 from tests.elastic.standby import standby_by_steps
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes, with_two_workers, with_two_workers_on_second_node
+from tests.tiers import slow
 from tests.trainer.example_loops import (
     INPUTS,
     SCRIPTS,
@@ -44,8 +45,9 @@ def assert_all_equal(nodes, expected):
         torch.testing.assert_close(node.result, expected)
 
 
-@pytest.mark.parametrize("name", ["accumulation", pytest.param("stream", marks=pytest.mark.slow), "gan", "summed"])
+@pytest.mark.parametrize("name", ["accumulation", slow("stream"), slow("gan"), slow("summed")])
 def test_nodes_end_with_the_model_of_a_single_process(name, job_server, tmp_path):
+    """CI trains the GAN with a lost node, and a summed loss in test_verification.py."""
     nodes = run_nodes(lambda node: SCRIPTS[name](attach_ddp, node.on_batch), job_server, tmp_path)
     assert_all_equal(nodes, SCRIPTS[name](Unattached))
 
@@ -310,7 +312,7 @@ def test_another_node_whose_script_dies_of_ctrl_c_has_left(job_server, tmp_path)
     assert main.result == ["joined", "joined", "left"]
 
 
-@pytest.mark.parametrize(("how", "saved_step"), [("SIGINT", 11), ("SIGTERM", 11), ("exception", 10)])
+@pytest.mark.parametrize(("how", "saved_step"), [slow("SIGINT", 11), ("SIGTERM", 11), ("exception", 10)])
 def test_the_main_node_saves_when_it_stops_and_resumes_without_any_code(how, saved_step, job_server, tmp_path):
     def resume(node):
         os.environ["GEARTRAIN_RESUME"] = "1"
@@ -368,7 +370,7 @@ def loop_with_one_weight_per_step(node, stop_at=None):
 EACH_STEP_ONCE = pytest.approx([-0.5 * 0.9**step for step in range(8)], rel=1e-5)
 
 
-@pytest.mark.parametrize("stop_at", ["backward", "provisional step"])
+@pytest.mark.parametrize("stop_at", [slow("backward"), "provisional step"])
 def test_an_error_with_a_mean_in_flight_loses_and_repeats_no_update(stop_at, tmp_path):
     def script(node):
         if node.index == 0:

@@ -21,6 +21,7 @@ from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
 from tests.fake_cuda import memory
 from tests.fake_cuda.processes import with_fake_gpu
 from tests.script_nodes import run_nodes, with_two_workers
+from tests.tiers import slow
 from tests.trainer.example_loops import (
     INPUTS,
     TARGETS,
@@ -140,13 +141,13 @@ DDP = "geartrain.comm.gradients.ddp_hooks.DDPHooks"
     "target",
     [
         f"{DDP}.on_grad_ready",
-        f"{DDP}.after_backward",
-        f"{DDP}.before_step",
         f"{DDP}.after_step",
         f"{PROVIDER}.next_share",
         *(
             pytest.param(target, marks=pytest.mark.slow)
             for target in [
+                f"{DDP}.after_backward",
+                f"{DDP}.before_step",
                 "geartrain.attach.verification.verifier.Verifier.on_loss",
                 f"{DISPATCHER}.begin_backward",
                 f"{DISPATCHER}.prepare_update",
@@ -329,7 +330,7 @@ def without_provisional_steps():
 @pytest.mark.parametrize(
     ("target", "steps"),
     [
-        (f"{DISPATCHER}.begin_backward", [FAILING_STEP - 1]),
+        slow(f"{DISPATCHER}.begin_backward", [FAILING_STEP - 1]),
         (f"{LOOK_AHEAD}._send", [FAILING_STEP - 1, FAILING_STEP]),
         pytest.param(f"{DISPATCHER}.prepare_update", [FAILING_STEP], marks=pytest.mark.slow),
         pytest.param(f"{DISPATCHER}.check_update", [FAILING_STEP], marks=pytest.mark.slow),
@@ -392,7 +393,7 @@ def run_two_workers(script, server, folder):
     ("target", "workers", "strategy"),
     [
         (f"{DISPATCHER}.on_gradient", [1], "ddp"),
-        (f"{DISPATCHER}.prepare_update", [0], "ddp"),
+        slow(f"{DISPATCHER}.prepare_update", [0], "ddp"),
         pytest.param(f"{DISPATCHER}.on_gradient", [0, 1], "auto", marks=pytest.mark.slow),
         pytest.param(f"{DDP}.after_backward", [0], "ddp", marks=pytest.mark.slow),
         pytest.param(f"{DISPATCHER}.check_update", [1], "ddp", marks=pytest.mark.slow),
@@ -545,7 +546,7 @@ def with_lightning(node, is_due=lambda step: None, *, is_manual=False, num_loade
     [
         (with_trainer, {}),
         (with_lightning, {}),
-        (with_lightning, {"is_manual": True}),
+        slow(with_lightning, {"is_manual": True}),
     ],
 )
 def test_a_library_repeats_the_step(train, options, job_server, workdir, tmp_path):
@@ -619,7 +620,7 @@ def test_a_library_that_looks_ahead(train, hook, job_server, workdir, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("train", [with_trainer, with_lightning])
+@pytest.mark.parametrize("train", [with_trainer, slow(with_lightning)])
 def test_a_library_that_runs_out_of_memory_gets_our_buffers(train, job_server, workdir, tmp_path):
     pytest.importorskip("transformers" if train is with_trainer else "lightning")
 

@@ -15,6 +15,7 @@ import geartrain as gt
 from geartrain.pool.environment import END_FILE_VARIABLE
 from tests.attach.test_fallback import with_lightning, with_trainer
 from tests.script_nodes import ScriptNode, is_extra_step, run_nodes
+from tests.tiers import slow
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -35,7 +36,7 @@ def limit_memory(node, fits):
 @pytest.mark.parametrize(
     ("train", "fails_in"),
     [
-        (with_trainer, "the first test"),
+        slow(with_trainer, "the first test"),
         (with_lightning, "the first test"),
         (with_trainer, "a real step"),
         pytest.param(with_lightning, "a real step", marks=pytest.mark.slow),

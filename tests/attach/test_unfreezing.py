@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 import geartrain as gt
 from tests.attach.test_solo import with_rare_reports
 from tests.script_nodes import is_extra_step, is_filler, run_nodes, with_two_workers
+from tests.tiers import slow
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -70,8 +71,8 @@ def loop(node=None, *, change, waits=True, stops_at=None, **options):
     ("change", "join_step"),
     [
         ("unfreeze", 1),
-        ("group in step", 1),
-        ("group", 7),  # the late node runs the code of that epoch after it has got the group
+        slow("group in step", 1),
+        slow("group", 7),  # the late node runs the code of that epoch after it has got the group
         ("group", 13),  # it never runs that code
         pytest.param("freeze", 1, marks=pytest.mark.slow),
         pytest.param("group", 1, marks=pytest.mark.slow),

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 import geartrain as gt
 from tests.job_server import start_server
 from tests.script_nodes import is_extra_step, is_filler, run_nodes, with_two_workers
+from tests.tiers import slow
 from tests.trainer.example_loops import INPUTS, Unattached, flat_weights, ignore_batch, make_model
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(300)]
@@ -87,7 +88,8 @@ def codebook(model, x, y, epoch):
     return F.cross_entropy(model(x) + model.codebook, y)
 
 
-@pytest.mark.parametrize("loss_of", [class_weights, summed, masked_mean])
+# CI trains with class weights under a hand-written schedule, below.
+@pytest.mark.parametrize("loss_of", [slow(class_weights), summed, masked_mean])
 def test_a_divisible_loss_needs_no_declaration(loss_of, tmp_path):
     main, other, log = run(lambda attach, node: train(attach, loss_of, node.on_batch), tmp_path)
     torch.testing.assert_close(main.result, train(Unattached, loss_of))
@@ -182,7 +184,7 @@ def test_noise_that_no_seed_repeats_does_not_keep_an_honest_node_out(tmp_path):
     assert sorted(main.rows + other.rows) == sorted(8 * list(range(60)))
 
 
-@pytest.mark.parametrize("has_weight", [False, True])
+@pytest.mark.parametrize("has_weight", [slow(False), True])
 def test_a_loss_that_couples_its_samples_only_later_is_found(has_weight, tmp_path):
     def loss_of(model, x, y, epoch):
         if has_weight:
@@ -210,7 +212,7 @@ def test_a_loss_that_later_keeps_only_the_easiest_samples_is_found(tmp_path):
     ("counter", "loss_of", "gets_help"),
     [
         ("batch", cross_entropy, True),
-        ("second batch", cross_entropy, True),
+        slow("second batch", cross_entropy, True),
         ("batch", dice, False),
         ("step", dice, True),
     ],
@@ -275,7 +277,7 @@ def test_a_script_that_needs_pairs_does_not_end_on_the_main_node(tmp_path):
     assert "so its shares will be even" in log
 
 
-@pytest.mark.parametrize("strategy", ["ddp:delay=1", "diloco:period=4"])
+@pytest.mark.parametrize("strategy", ["ddp:delay=1", slow("diloco:period=4")])
 def test_audits_repeat_under_other_strategies(strategy, tmp_path):
     def script(attach, node):
         return train(attach, cross_entropy, node.on_batch, epochs=8)
@@ -384,7 +386,7 @@ def train_with_generators(attach, node, num_workers):
     return drawn
 
 
-@pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.parametrize("num_workers", [slow(0), 1])
 def test_nodes_draw_other_noise_from_the_scripts_own_generators(num_workers, tmp_path):
     main, other, log = run(partial(train_with_generators, num_workers=num_workers), tmp_path)
     assert len(other.rows) > 20 and "evicted" not in log
@@ -392,7 +394,7 @@ def test_nodes_draw_other_noise_from_the_scripts_own_generators(num_workers, tmp
     assert all(main.metrics[f"epoch {epoch}"] == other.metrics[f"epoch {epoch}"] for epoch in range(3))
 
 
-@pytest.mark.parametrize("kind", ["sampler", "stream", "sampler with global generators"])
+@pytest.mark.parametrize("kind", [slow("sampler"), "stream", "sampler with global generators"])
 def test_a_late_node_follows_the_order_of_a_sampler_with_generators_and_state(kind, tmp_path):
     class Shuffled(IterableDataset):
         def __init__(self, get):
@@ -477,7 +479,7 @@ def train_with_own_schedule(attach, loss_of, on_batch=ignore_batch):
     return flat_weights(model), logged
 
 
-@pytest.mark.parametrize("loss_of", [summed, class_weights])
+@pytest.mark.parametrize("loss_of", [slow(summed), class_weights])
 def test_a_late_node_follows_a_hand_written_schedule_and_tracked_losses_cover_the_batch(loss_of, tmp_path):
     main, other, log = run(
         lambda attach, node: train_with_own_schedule(attach, loss_of, node.on_batch), tmp_path, min_nodes=1, join_step=3
@@ -546,7 +548,7 @@ def test_a_sharded_node_is_audited(has_fault, tmp_path):
     torch.testing.assert_close(nodes[0].result, flat_weights(model))
 
 
-@pytest.mark.parametrize(("loss_of", "is_attached"), [(cross_entropy, False), (dice, False), (cross_entropy, True)])
+@pytest.mark.parametrize(("loss_of", "is_attached"), [slow(cross_entropy, False), (dice, False), (cross_entropy, True)])
 def test_a_teacher_that_moves_in_each_pass_moves_as_often_as_alone(loss_of, is_attached, tmp_path):
     def train_with_teacher(attach, on_batch=ignore_batch):
         model = nn.ModuleList([make_model(), make_model().requires_grad_(False)])

@@ -16,7 +16,7 @@ from geartrain.common.errors import (
 )
 from tests.cli.calls import assert_rejected
 from tests.printed_text import unwrapped
-from tests.tiers import matrix_case
+from tests.tiers import matrix_case, slow
 
 DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--steps", "2"]
 ONE = [*DIGITS, "--strategies", "ddp"]
@@ -217,7 +217,7 @@ def test_results_that_cannot_be_written_are_an_error():
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize("flags", [[], ["--json"]], ids=["text", "json"])
+@pytest.mark.parametrize("flags", [[], slow(["--json"])], ids=["text", "json"])
 def test_files_are_written_after_the_reader_closes_the_pipe(flags, tmp_path):
     arguments = ["predict", "alexnet", "--gpu", "h100", "--workers", "1,2", "--plot", f"{tmp_path}/speed.svg", *flags]
     reader, writer = os.pipe()

@@ -16,6 +16,7 @@ from geartrain.compare.jobs import execute_job, failed_result
 from geartrain.reports.loader import read_runs
 from geartrain.trainer.run.resume import CHECKPOINT_DIR
 from tests.printed_text import unwrapped
+from tests.tiers import slow
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--batch", "64", "--steps", "50"]
 GRID += ["--strategies", "ddp,parameter_server:servers=2,peer_to_peer"]
@@ -188,7 +189,7 @@ def test_a_metric_target_needs_a_metric(capsys, workdir):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["ddp", "local_sgd"])
+@pytest.mark.parametrize("strategy", [slow("ddp"), "local_sgd"])
 def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     """The run resumes from its last checkpoint with the same global batch. Later resumes keep the new size."""
     grid = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--steps", "7", "--checkpoint-every", "5"]

@@ -27,6 +27,7 @@ from tests.auto.jobs import take_last_row
 from tests.elastic.late_node import LateNode
 from tests.elastic.memory import MemoryServer
 from tests.elastic.test_node import PATIENCE, in_thread
+from tests.tiers import slow
 
 BATCH = 8
 STEPS = 20
@@ -208,8 +209,17 @@ def test_a_script_gets_the_state_once_and_stays_equal(monkeypatch, script):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("script", [Script, ScalesAndOverflows, UsesAClosure])
-@pytest.mark.parametrize("num_members", [1, 2])
+@pytest.mark.parametrize(
+    ("script", "num_members"),
+    [
+        slow(Script, 1),
+        (Script, 2),
+        (ScalesAndOverflows, 1),
+        slow(ScalesAndOverflows, 2),
+        (UsesAClosure, 1),
+        slow(UsesAClosure, 2),
+    ],
+)
 def test_a_node_joins_members_that_look_ahead(monkeypatch, script, num_members):
     first, last, late = run_scripts(monkeypatch, script, "ddp:codec=int4,delay=1", num_members=num_members)
     assert_got_the_state_once(first, last, late)
@@ -219,7 +229,7 @@ def test_a_node_joins_members_that_look_ahead(monkeypatch, script, num_members):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "num_members"),
-    [("ddp", 1), ("ddp:codec=bf16", 1), ("ddp:codec=int8", 2), ("top_k", 2), ("powersgd", 1), ("sign_sgd", 1)],
+    [("ddp", 1), slow("ddp:codec=bf16", 1), ("ddp:codec=int8", 2), ("top_k", 2), ("powersgd", 1), slow("sign_sgd", 1)],
 )
 def test_a_node_joins_other_exchanges_too(monkeypatch, strategy, num_members):
     first, second, late = run_scripts(monkeypatch, Script, strategy, num_members=num_members)

@@ -59,7 +59,7 @@ def test_shares_follow_the_speed_of_the_gpus(loop, gpu_loops, tmp_path):
         slow("attach", "ddp", {}),
         ("attach", LOOK_AHEAD, {}),
         slow("train", "ddp:codec=int4", {"reads_more": True}),
-        ("train", LOOK_AHEAD, {"reads_more": True}),
+        slow("train", LOOK_AHEAD, {"reads_more": True}),
         ("train", "local_sgd:period=4", {}),
         ("Trainer", LOOK_AHEAD, {}),
         ("Lightning", "auto", {}),
@@ -85,7 +85,7 @@ def test_the_training_thread_rarely_waits_for_the_gpu(loop, strategy, options, g
     "strategy",
     [
         "diloco:period=2,delay=1,codec=int8,error_feedback=true",
-        "streaming_diloco:period=2,fragments=2,outer_optimizer=torch.optim:Adafactor,offload_state=true",
+        slow("streaming_diloco:period=2,fragments=2,outer_optimizer=torch.optim:Adafactor,offload_state=true"),
     ],
 )
 def test_local_sgd_offloads_only_on_a_node_whose_memory_is_short(strategy, tmp_path):
@@ -138,7 +138,7 @@ def test_a_mac_and_a_pc_cut_a_large_model_into_the_same_buckets(gpu_loops, tmp_p
     assert mac_threads == {"MainThread"}
 
 
-@pytest.mark.parametrize("strategy", ["ddp", LOOK_AHEAD, "diloco:period=4,codec=int8,delay=2"])
+@pytest.mark.parametrize("strategy", [slow("ddp"), LOOK_AHEAD, slow("diloco:period=4,codec=int8,delay=2")])
 def test_only_the_training_thread_uses_an_apple_gpu(strategy, gpu_loops, tmp_path):
     """The main node saves checkpoints, and sends its state to a node that joins late."""
     has_begun = tmp_path / "begun"

@@ -121,7 +121,7 @@ def test_the_job_ends_with_one_model_after_any_faults(seed):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("seed", "step_seconds", "num_rounds"),
-    [(0, 0.1, 3200), slow(1, 0.1, 3200), slow(2, 0.2, 3200), (3, 3, 370), (4, 40, 30)],
+    [(0, 0.1, 800), slow(0, 0.1, 3200), slow(1, 0.1, 3200), slow(2, 0.2, 3200), (3, 3, 370), (4, 40, 30)],
 )
 def test_no_node_is_removed_in_ten_thousand_healthy_rounds(seed, step_seconds, num_rounds):
     job = SimulatedJob(seed, noise=0.02, max_delay=1.0)

@@ -33,9 +33,21 @@ CHOSEN_FAULTS = {
         Fault("freeze", "node", node=2, moment="step", elastic=True),
     ],
 }
+# FSDP changes its number of shards, and is compared with an undisturbed run. DiLoCo needs no such run.
+ONE_OF_EACH_KIND = {
+    FSDP: CHOSEN_FAULTS[FSDP],
+    DILOCO: [Fault("full disk", "shared", node=0, moment="step"), *CHOSEN_FAULTS[DILOCO]],
+}
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_trainings_recover_from_one_fault_of_each_kind(tmp_path):
+    outcomes = run_without_problems(ONE_OF_EACH_KIND, tmp_path)
+    assert [outcome.relaunched for outcome in outcomes] == [False, False, True, True, True, False]
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("strategy", "relaunched"), [(DDP, [True, True]), (FSDP, [False, False]), (DILOCO, [True, True, False])]
@@ -52,7 +64,8 @@ def test_trainings_recover_from_100_random_faults(tmp_path):
 
 
 def test_chosen_faults_cover_every_kind():
-    assert {fault.kind for faults in CHOSEN_FAULTS.values() for fault in faults} == set(TARGETS)
+    for plan in (CHOSEN_FAULTS, ONE_OF_EACH_KIND):
+        assert {fault.kind for faults in plan.values() for fault in faults} == set(TARGETS)
 
 
 def test_random_faults_cover_every_kind_and_strategy():

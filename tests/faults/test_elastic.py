@@ -11,12 +11,12 @@ from geartrain.network.invite import Invite
 from geartrain.pool.users import create_credentials
 from tests.job_server import require_nats_server
 
-# The scenarios of one line run at the same time.
-CI_SCENARIOS = [
-    "node_faults_ddp node_faults_delay_and_feedback main_faults_ddp other_options",
-    "auto_shares attach_shares worker_raises_ddp sharded_ddp look_ahead",
-]
+# The scenarios of one line run at the same time. Those of CI have each kind of fault: of another node, of the main
+# node, of one worker of a node, and with a mean in flight.
+CI_SCENARIOS = ["node_faults_ddp main_faults_ddp sharded_ddp look_ahead"]
 SLOW_SCENARIOS = [
+    "node_faults_delay_and_feedback other_options",
+    "auto_shares attach_shares worker_raises_ddp",
     "main_faults_delay_and_feedback ddp_with_feedback worker_raises_diloco",
     "node_faults_diloco sharded_diloco two_workers_diloco",
     "low_rank ring int8 warmup",

@@ -1,11 +1,9 @@
-"""Random faults under look-ahead, through `geartrain run` and `join`: three in CI, and 55 in `make soak`."""
+"""Random faults under look-ahead, through `geartrain run` and `join`: two in CI, and 55 in `make soak`."""
 
 import pytest
 
 from tests.faults.test_elastic import import_chaos_test
-
-CI_FAULTS = 3
-CI_SEED = 1
+from tests.tiers import slow
 
 
 @pytest.fixture
@@ -16,10 +14,17 @@ def chaos():
 @pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.timeout(600)
-def test_a_users_loop_survives_a_few_faults(chaos, tmp_path):
-    [outcome] = chaos.run_faults(CI_FAULTS, tmp_path, CI_SEED)
+@pytest.mark.parametrize(
+    ("seed", "kinds"),
+    [
+        (6, ["SIGTERM to the main node", "kill of the machine"]),
+        slow(1, ["SIGTERM", "SIGTERM to the main node", "kill of the machine"]),
+    ],
+)
+def test_a_users_loop_survives_a_few_faults(seed, kinds, chaos, tmp_path):
+    [outcome] = chaos.run_faults(len(kinds), tmp_path, seed)
     assert outcome.problems() == []
-    assert [fault.victim == chaos.MAIN for fault, _ in outcome.pauses] == [False, True, False]
+    assert [fault.kind for fault, _ in outcome.pauses] == kinds
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def assert_same_metrics(folder):
     torch.testing.assert_close(*(torch.load(folder / node / "metrics.pt") for node in ("node-0", "plain/node-0")))
 
 
-@pytest.mark.parametrize("name", ["hf_trainer", "lightning_trainer"])
+@pytest.mark.parametrize("name", ["hf_trainer", slow("lightning_trainer")])
 def test_under_auto_a_late_node_repeats_no_step(name, job_server, tmp_path):
     expected = single_process(name, job_server, tmp_path)
     nodes = run_nodes(lambda node: call(name, node, strategy="auto:exact=true"), job_server, tmp_path, join_step=5)
@@ -70,7 +70,7 @@ def test_under_auto_a_late_node_repeats_no_step(name, job_server, tmp_path):
     [
         slow("hf_trainer", "rows"),
         ("hf_trainer", "tokens"),
-        ("hf_trainer", "stream"),
+        slow("hf_trainer", "stream"),
         slow("hf_trainer", "coupled"),
         slow("hf_trainer", "best"),
         ("lightning_trainer", "rows"),

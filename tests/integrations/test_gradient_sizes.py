@@ -23,6 +23,7 @@ from tests.integrations.gradient_scripts import (
 )
 from tests.job_server import start_server
 from tests.script_nodes import run_nodes
+from tests.tiers import slow
 from tests.trainer.example_loops import flat_weights
 
 HAS_LIBRARIES = all(importlib.util.find_spec(name) for name in ("accelerate", "lightning", "transformers"))
@@ -55,8 +56,8 @@ def on_two_nodes(main, folder):
         (own_loop, Regression),
         (lightning, Regression),
         (trainer, Regression),
-        (trainer, SummedItems),
-        (trainer, IgnoredItems),
+        slow(trainer, SummedItems),
+        slow(trainer, IgnoredItems),
         (trainer, IgnoredTokens),
         (trainer, PartlySummedItems),
     ],
@@ -74,7 +75,7 @@ def test_a_short_last_accumulation_has_the_weight_of_the_plain_script(script, mo
 
 
 @pytest.mark.parametrize(
-    ("script", "model_class"), [(lightning, Regression), (trainer, Regression), (trainer, PartlySummedItems)]
+    ("script", "model_class"), [(lightning, Regression), slow(trainer, Regression), (trainer, PartlySummedItems)]
 )
 def test_a_script_sees_its_own_accumulation(script, model_class, tmp_path):
     recipe = replace(SHORT_LAST_STEP, reads_accumulation=True)

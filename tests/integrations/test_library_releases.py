@@ -14,6 +14,7 @@ from geartrain.integrations.unchanged.lightning import fit_with_lightning
 from geartrain.integrations.unchanged.transformers import run_trainer
 from tests.integrations.test_unchanged_scripts import run_python
 from tests.stored.programs import make_model, make_optimizer, make_trainer
+from tests.tiers import slow
 from tests.trainer.loops import run
 
 MODULES = ["transformers.trainer", "lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer"]
@@ -40,7 +41,7 @@ def test_importing_never_fails(source, tmp_path):
 @pytest.mark.multi
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("module", "method"), [(MODULES[0], "train"), (MODULES[1], "fit"), (MODULES[2], "renamed_method")]
+    ("module", "method"), [slow(MODULES[0], "train"), (MODULES[1], "fit"), (MODULES[2], "renamed_method")]
 )
 def test_only_the_training_is_refused(module, method, tmp_path):
     source = f"""

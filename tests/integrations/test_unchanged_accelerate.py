@@ -9,6 +9,7 @@ import torch
 from tests.integrations.test_elastic_libraries import HAS_LIBRARIES
 from tests.integrations.test_unchanged_scripts import run_python
 from tests.job_server import require_nats_server
+from tests.tiers import matrix_case
 
 pytestmark = [
     pytest.mark.multi,
@@ -36,6 +37,9 @@ ALONE = {
     "with a moving average of the weights": {"arguments": ["style=averages"]},
     "steps of unequal sizes": {"arguments": ["style=manual"]},
 }
+WITHOUT_HELPER = {"no other node": {"arguments": [], "has_helper": False, "strategy": "auto"}}
+# One for whole batches with a resume, for parts of batches, for the loop's control flow, for a sampler and for a fault.
+SHARED_IN_CI = ("resumed", "parts", "a break before the body", "a sampler with a list", "lost node")
 
 
 def run_cases(folder, cases):
@@ -47,11 +51,15 @@ def run_cases(folder, cases):
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    return run_cases(
-        tmp_path_factory.mktemp("shared"),
-        SHARED | ALONE | {"no other node": {"arguments": [], "has_helper": False, "strategy": "auto"}},
-    )
+def shared(request, tmp_path_factory):
+    """Run the cases of the selected tests, in one process that imports Accelerate."""
+    cases = SHARED | ALONE | WITHOUT_HELPER
+    selected = {}
+    for item in request.session.items:
+        if item.path == request.path and "shared" in item.fixturenames:
+            [name] = item.callspec.params.values()
+            selected[name] = cases[name]
+    return run_cases(tmp_path_factory.mktemp("shared"), selected)
 
 
 def load_result(folder):
@@ -67,7 +75,7 @@ def files_in(folder):
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
 
 
-@pytest.mark.parametrize("name", SHARED)
+@pytest.mark.parametrize("name", [matrix_case(name, in_ci=name in SHARED_IN_CI) for name in SHARED])
 def test_two_nodes_give_the_weights_averages_logs_and_files_of_python(name, shared):
     plain, main, helper = (shared / name / node for node in ("plain", "main", "helper"))
     torch.testing.assert_close(load_result(main), load_result(plain), rtol=1e-4, atol=1e-5)
@@ -85,7 +93,8 @@ def test_a_loop_that_cannot_be_shared_trains_alone_and_says_why(reason, shared):
     assert "Training alone" in line and reason in line
 
 
-def test_without_another_node_it_gives_what_python_gives(shared):
-    plain, main = (shared / "no other node" / node for node in ("plain", "main"))
+@pytest.mark.parametrize("name", WITHOUT_HELPER)
+def test_without_another_node_it_gives_what_python_gives(name, shared):
+    plain, main = (shared / name / node for node in ("plain", "main"))
     torch.testing.assert_close(load_result(main), load_result(plain))
     assert rows_in(main) == rows_in(plain)

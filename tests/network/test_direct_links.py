@@ -27,6 +27,7 @@ from geartrain.network.probe import probe_server_link
 from geartrain.pool.server import serve
 from tests.job_server import require_nats_server
 from tests.network.test_client import PATIENCE, join, on_raw_connection, wait_until
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.extended, pytest.mark.multi]
 
@@ -266,7 +267,7 @@ def block_links(wan, match=""):
     )
 
 
-@pytest.mark.parametrize("hidden", "ab")
+@pytest.mark.parametrize("hidden", ["a", slow("b")])
 def test_one_reachable_side_is_enough_and_the_rate_is_that_of_the_link(wan_pair, hidden):
     _, a, b = wan_pair(hidden)
     link_up(a, b)
@@ -274,7 +275,7 @@ def test_one_reachable_side_is_enough_and_the_rate_is_that_of_the_link(wan_pair,
     assert 10e6 < 8 * a.route().rate < 110e6
 
 
-@pytest.mark.parametrize("match", ["", "meta length > 1000"], ids=["all packets", "full packets"])
+@pytest.mark.parametrize("match", [slow(""), "meta length > 1000"], ids=["all packets", "full packets"])
 def test_blocked_link_costs_only_speed(wan_pair, match):
     wan, a, b = wan_pair()
     block_links(wan, match)
@@ -319,6 +320,7 @@ torch.testing.assert_close(model.weight, alone.weight)
 """
 
 
+@pytest.mark.slow  # CI cuts a link during a transfer, above
 @pytest.mark.timeout(300)
 def test_job_whose_link_is_cut_in_a_round_trains_as_a_plain_loop(stack, tmp_path):
     wan, server = start_wan(stack, tmp_path, min_nodes=2)

@@ -26,9 +26,9 @@ with script_training(is_first_process=True) as training:
 @pytest.mark.parametrize(
     ("failed", "resumed", "expected"),
     [
-        pytest.param("new", [], "None", id="new experiment"),
+        pytest.param("new", [], "None", id="new experiment", marks=pytest.mark.slow),
         pytest.param("old", [], "checkpoint-old", id="repeated by mistake"),
-        pytest.param("new", ["sft.py", "old"], "checkpoint-old", id="earlier experiment"),
+        pytest.param("new", ["sft.py", "old"], "checkpoint-old", id="earlier experiment", marks=pytest.mark.slow),
     ],
 )
 def test_resume_after_a_run_that_failed_before_it_trained(tmp_path, monkeypatch, failed, resumed, expected):

@@ -17,6 +17,7 @@ import pytest
 import geartrain as gt
 from geartrain.reports.page import write_report
 from tests.reports.run_folders import make_record, write_grid, write_run
+from tests.tiers import slow
 
 BROWSER = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable"))), None
@@ -129,7 +130,7 @@ def run_probe(report, script, width, tmp_path):
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("width", [1280, 360])
+@pytest.mark.parametrize("width", [slow(1280), 360])
 def test_report_fits_the_screen_and_is_interactive(folder, tmp_path, width):
     seen = run_probe(write_report(folder), PROBE, width, tmp_path)
     assert seen["width"] <= 0 and seen["inside"]

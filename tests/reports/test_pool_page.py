@@ -19,6 +19,7 @@ from tests.network.test_client import wait_until
 from tests.pool.machines import Machines
 from tests.pool.test_overview import heard, pool
 from tests.reports.test_browser import BROWSER, FLAGS
+from tests.tiers import slow
 
 MARKUP = "<img src=x onerror=console.log(1)></pre><script>console.log(2)</script>"
 
@@ -87,8 +88,8 @@ def test_trace_of_a_long_job_is_bounded_and_even_and_ends_with_the_job():
 @pytest.mark.parametrize(
     ("scene", "texts", "num_lines"),
     [
-        ("idle", ["no job is training", "seen 2 min ago", "sft.py"], 0),
-        ("running", ["step 1400/3000", "55%", "laptop failed after step 1400"], 3),
+        slow("idle", ["no job is training", "seen 2 min ago", "sft.py"], 0),
+        slow("running", ["step 1400/3000", "55%", "laptop failed after step 1400"], 3),
         ("failed", ["No module named 'trl'", "&lt;img src=x"], 3),
     ],
 )

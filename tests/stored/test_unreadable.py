@@ -18,6 +18,7 @@ from geartrain.integrations.unchanged.trainings import script_training
 from geartrain.pool.run_record import RecordFile, RunRequest
 from tests.cli.calls import run_cli
 from tests.stored.released import FIXTURES, copy_last_run, copy_pool
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(400)]
 
@@ -115,8 +116,15 @@ def test_a_newer_checkpoint_is_not_skipped_for_an_earlier_one(case, pattern, cop
     assert_refused(run_program, case, str(path), make_newer)
 
 
-@pytest.mark.parametrize("step", [3, 9])
-@pytest.mark.parametrize(("case", "checkpoint"), [("train-ddp", CHECKPOINT), ("script", SCRIPT_CHECKPOINT)])
+@pytest.mark.parametrize(
+    ("case", "checkpoint", "step"),
+    [
+        ("train-ddp", CHECKPOINT, 3),
+        slow("train-ddp", CHECKPOINT, 9),
+        slow("script", SCRIPT_CHECKPOINT, 3),
+        ("script", SCRIPT_CHECKPOINT, 9),
+    ],
+)
 @pytest.mark.extended
 def test_a_damaged_checkpoint_outlives_the_run_that_skips_it(case, checkpoint, step, copy_fixture, run_program):
     """The run saves after every step, so it needs the name of a later one, and cleans up around an earlier one."""

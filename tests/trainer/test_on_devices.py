@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from tests.python_path import python_path
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 HERE = Path(__file__).parent
@@ -41,8 +42,8 @@ def test_all_attachable_strategies_train_under_torchrun(device):
 
 
 @DEVICES
-def test_compare_runs_strategies_with_and_without_servers(device):
-    strategies = "ddp,parameter_server,async_sgd,adpsgd,fsdp"
+@pytest.mark.parametrize("strategies", ["ddp,parameter_server", slow("ddp,parameter_server,async_sgd,adpsgd,fsdp")])
+def test_compare_runs_strategies_with_and_without_servers(device, strategies):
     words = ["compare", "--engine", "real", "--task", "digits", "--workers", "2", "--steps", "5", "--json"]
     text, stderr = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies, servers=1)
     assert [run["strategy"] for run in json.loads(text)["runs"] if run["final_loss"] > 0] == strategies.split(",")

@@ -17,6 +17,7 @@ from geartrain.common.errors import ConfigurationError, PreemptedError
 from geartrain.runtime.launch.signals import raise_on_signals, save_on_signals
 from tests.python_path import python_path
 from tests.runtime.launch.launching import ROOT, free_port
+from tests.tiers import slow
 
 TASK = f"{Path(__file__).with_name('signalled_task.py')}:task"
 STEPS = 40
@@ -71,7 +72,7 @@ def assert_resumes_exactly(folder, strategy):
     ("fault", "strategy", "loader_workers"),
     [
         pytest.param("group SIGUSR1", "fsdp", "0", marks=pytest.mark.slow),
-        ("all SIGTERM", "ddp", "1"),
+        slow("all SIGTERM", "ddp", "1"),  # in CI, Slurm signals all processes; see test_cluster_page.py
         ("rank SIGTERM", "parameter_server", "0"),
     ],
 )
@@ -103,7 +104,7 @@ def signalling_task(marker, signum=signal.SIGUSR1, pid=None):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=8"])
+@pytest.mark.parametrize("strategy", [slow("ddp"), "local_sgd:period=8"])
 def test_a_signal_saves_a_simulated_run(tmp_path, strategy):
     task = signalling_task(tmp_path / "signalled")
     options = {"strategy": strategy, "steps": 20, "batch": 4, "workers": 2, "engine": "simulated"}
@@ -206,7 +207,7 @@ def layered_task(marker, signum):
     ("engine", "layer_groups", "signum"),
     [
         ("simulated", None, signal.SIGINT),
-        ("simulated", 2, signal.SIGTERM),
+        slow("simulated", 2, signal.SIGTERM),
         pytest.param("real", 2, signal.SIGTERM, marks=pytest.mark.multi),
     ],
 )

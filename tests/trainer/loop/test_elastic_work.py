@@ -68,7 +68,7 @@ def check_ddp_equals_one_process(folder, nodes):
     assert largest_pass <= (nodes[0].options.get("micro_batch") or BATCH)
 
 
-@pytest.mark.extended
+@pytest.mark.slow  # CI compares a job that loses nodes with a plain loop in tests/faults/test_elastic.py
 @pytest.mark.timeout(600)
 def test_ddp_equals_one_process(tmp_path):
     nodes = [Node(0.003, options={"micro_batch": 2}), Node(0.001, fails_at=12, is_killed=True), Node(0.02, 3)]

@@ -7,6 +7,7 @@ import geartrain as gt
 from benchmarks.common.tasks import cpu_cluster
 from geartrain.checkpoint.disks import SHARED_DISK, Disks
 from geartrain.reports.training_page import training_page
+from tests.tiers import slow
 from tests.trainer.run.chosen_ranks import choosing_ranks
 from tests.trainer.run.test_node_disks import launch, weights
 from tests.trainer.shared_job import BATCH, assert_same_parameters, global_batches, make_task, plain_loop
@@ -23,7 +24,7 @@ def test_the_disks_of_a_subset_are_numbered_anew():
     ("engine", "ranks"),
     [
         ("simulated", (1, 3)),
-        ("simulated", (2,)),
+        slow("simulated", (2,)),
         ("real", (2,)),
         pytest.param("real", (1, 3), marks=pytest.mark.slow),
         pytest.param("emulated", (1, 3), marks=[pytest.mark.slow, pytest.mark.emu]),

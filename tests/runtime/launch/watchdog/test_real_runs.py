@@ -21,6 +21,7 @@ from geartrain.runtime.real.engine import RealEngine
 from tests.python_path import python_path
 from tests.raising import raises_with
 from tests.runtime import programs
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[4]
@@ -53,7 +54,7 @@ def test_receive_cycle_raises_deadlock_error():
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("main", "call"), [(programs.waits_for_event, "Event().wait()"), (programs.waits_for_store, 'get("never")')]
+    ("main", "call"), [slow(programs.waits_for_event, "Event().wait()"), (programs.waits_for_store, 'get("never")')]
 )
 def test_a_rank_that_hangs_in_a_call_of_its_own_is_blamed(main, call):
     with raises_with(RankFailed, match="no progress", rank=1) as caught:
@@ -75,7 +76,7 @@ def test_long_unicode_source_line_is_truncated(tmp_path):
     ("how", "says"),
     [
         ("SIGSTOP", "was stopped by a signal"),
-        ("sleep loop", "has made no progress for"),
+        slow("sleep loop", "has made no progress for"),
         ("busy loop", r"has made no progress.*\n(.*\n)*.*programs\.py.*while True: pass"),
     ],
 )
