@@ -265,7 +265,7 @@ class GeartrainStrategy(MpsCapableStrategy):
             coupled_loss=self._coupled_loss,
             counts_batches=True,
         )
-        if _validates_within_epochs(self.lightning_module.trainer) and self.world_size == 1 and not self._local_data:
+        if self.world_size == 1 and not self._local_data:
             check_order_can_be_shared(job_steps.source, self.lightning_module)
         self._set_while_training(self, "_job_steps", job_steps)
         self._set_while_training(self, "_loaded_step", None)
@@ -559,11 +559,6 @@ class GeartrainStrategy(MpsCapableStrategy):
 
 def _no_checkpoint(*args: Any, **options: Any) -> None:
     """Stands in for the methods with which Lightning finds and reads a checkpoint."""
-
-
-def _validates_within_epochs(trainer: Any) -> bool:
-    interval = trainer.val_check_interval  # the integer 1 means every batch
-    return bool(trainer.enable_validation) and not (isinstance(interval, float) and interval == 1.0)
 
 
 def _ends_epoch(trainer: Any) -> bool:

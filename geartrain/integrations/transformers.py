@@ -358,7 +358,7 @@ class GeartrainTrainer(Trainer):
                 local_data=self._local_data,
                 coupled_loss=self._coupled_loss,
             )
-            if self.args.eval_strategy == "steps" and not self._local_data:
+            if not self._local_data:
                 check_order_can_be_shared(job_steps.source, self.model)
         except Exception as error:
             continue_alone(error)

@@ -3,8 +3,10 @@
 import copy
 import os
 import random
+from contextlib import nullcontext
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
@@ -17,6 +19,7 @@ import geartrain as gt
 from geartrain.attach.data.batch_source import BatchSource
 from geartrain.attach.data.sampler_probe import check_order_can_be_shared
 from geartrain.common.errors import StrategyError
+from geartrain.core.task.own_generators import OwnGenerator, find_generators, global_generators
 from geartrain.pool.environment import ALONE_VARIABLE, END_FILE_VARIABLE
 from tests.attach.test_fallback import run_main
 from tests.trainer.example_loops import INPUTS, TARGETS, Unattached, flat_weights, make_model
@@ -86,51 +89,59 @@ def test_loaders_may_share_a_generator_also_across_a_resume(num_rows, drop_last,
     torch.testing.assert_close(resumed[0][0], expected)
 
 
-OWN = torch.Generator()
-LOADERS = {
-    "each batch": (lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(BATCH)), True),
-    "once in mid-epoch": (lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(24)), True),
-    "the loader's generator": (
-        lambda: DataLoader(range(48), BATCH, sampler=RandomSampler(range(48), True, generator=OWN), generator=OWN),
-        True,
-    ),
-    "at the start": (lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(48)), False),
-    "its own generator": (
-        lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(BATCH, partial(torch.randperm, generator=OWN))),
-        False,
-    ),
-    "Python's generator": (
-        lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(BATCH, lambda n: random.sample(range(n), n))),
-        False,
-    ),
-    "an error": (lambda: DataLoader(range(48), BATCH, sampler=DrawingSampler(BATCH, lambda n: 1 / 0)), False),
+SHARED = torch.Generator()
+
+
+class Augmented:
+    def __init__(self):
+        self.generator = np.random.default_rng(0)
+
+    def __getitem__(self, row):
+        return row + self.generator.random()
+
+
+def drawing_loader(*arguments, dataset=range(48), **options):
+    return DataLoader(dataset, BATCH, sampler=DrawingSampler(*arguments), **options)
+
+
+DISTURBED = {
+    "each batch": lambda: drawing_loader(BATCH),
+    "once in mid-epoch": lambda: drawing_loader(24),
+    "NumPy's generator": lambda: drawing_loader(BATCH, np.random.permutation),
+    "Python's generator": lambda: drawing_loader(BATCH, lambda size: random.sample(range(size), size)),
+    "a variable of the script": lambda: drawing_loader(BATCH, partial(torch.randperm, generator=SHARED)),
+    "with replacement": lambda: DataLoader(range(48), BATCH, sampler=RandomSampler(range(48), True, generator=SHARED)),
+}
+UNDISTURBED = {
+    "at the start": lambda: drawing_loader(48),
+    "its own generator": lambda: drawing_loader(BATCH, np.random.default_rng(0).permutation),
+    "augmentation": lambda: drawing_loader(BATCH, dataset=Augmented()),
+    "a random collator": lambda: drawing_loader(BATCH, collate_fn=lambda rows: torch.rand(len(rows))),
+    "an error": lambda: drawing_loader(BATCH, lambda size: 1 / 0),
 }
 
 
-@pytest.mark.parametrize("name", LOADERS)
-def test_only_a_sampler_that_evaluations_disturb_is_refused_and_the_test_leaves_no_trace(name, monkeypatch, capfd):
-    make_loader, is_refused = LOADERS[name]
-    loader = make_loader()
+@pytest.mark.parametrize("name", DISTURBED | UNDISTURBED)
+def test_only_a_sampler_that_others_can_disturb_is_refused_and_the_test_leaves_no_trace(name, monkeypatch, capfd):
+    loader = (DISTURBED | UNDISTURBED)[name]()
     source = BatchSource(loader, 1)
     model, with_dropout = nn.Sequential(nn.Dropout(0.0)), nn.Sequential(nn.Dropout(0.1))
-    states = [torch.get_rng_state(), OWN.get_state()]
+    generators = [OwnGenerator(torch.default_generator), *global_generators(), *find_generators([SHARED, loader])]
+    checksums = [each.checksum() for each in generators]
     check_order_can_be_shared(source, model)  # it may not train alone
 
     monkeypatch.setenv(END_FILE_VARIABLE, os.devnull)
     monkeypatch.setenv(ALONE_VARIABLE, "1")
     check_order_can_be_shared(source, with_dropout)
-    if is_refused:
-        with pytest.raises(StrategyError, match="Generator of its own"):
-            check_order_can_be_shared(source, model)
-    else:
+    with pytest.raises(StrategyError, match="inside the sampler") if name in DISTURBED else nullcontext():
         check_order_can_be_shared(source, model)
-    torch.testing.assert_close([torch.get_rng_state(), OWN.get_state()], states)
+    assert [each.checksum() for each in generators] == checksums
     assert not getattr(loader.sampler, "passes", []) and capfd.readouterr().out == ""
 
 
 def own_loop(is_attached):
     attach = partial(gt.attach, strategy="ddp") if is_attached else Unattached
-    return train(attach, lambda _: DataLoader(range(48), BATCH, sampler=DrawingSampler(24)), 4)[0]
+    return train(attach, lambda _: drawing_loader(24), 4)[0]
 
 
 def lightning_fit(is_attached):
@@ -165,7 +176,7 @@ def lightning_fit(is_attached):
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(module, DataLoader(range(48), BATCH, sampler=DrawingSampler(BATCH)), DataLoader(range(2), 2))
+    trainer.fit(module, drawing_loader(BATCH), DataLoader(range(2), 2))
     return flat_weights(module)
 
 

@@ -56,6 +56,8 @@ class Shuffler:
         self.num_passes += 1
         if "counts" in self.style:
             return iter(random.Random(self.num_passes).sample(self.indices, len(self.indices)))
+        if "batch by batch" in self.style:
+            return (random.choice(self.indices) for _ in self.indices)
         indices = self.indices if "in place" in self.style else list(self.indices)
         (np.random if "NumPy" in self.style else random).shuffle(indices)
         return iter(indices)

@@ -36,6 +36,7 @@ SHARED = {
 ALONE = {
     "with a moving average of the weights": {"arguments": ["style=averages"]},
     "steps of unequal sizes": {"arguments": ["style=manual"]},
+    "the sampler draws": {"arguments": ["style=sampler, batch by batch"]},
 }
 WITHOUT_HELPER = {"no other node": {"arguments": [], "has_helper": False, "strategy": "auto"}}
 # One for whole batches with a resume, for parts of batches, for the loop's control flow, for a sampler and for a fault.

@@ -130,9 +130,14 @@ class BatchSource:
                 generators.append(generator)
         return generators
 
+    @property
+    def samplers(self) -> list[Any]:
+        """The batch sampler, and the sampler or None."""
+        return [self._batch_sampler, self._sampler]
+
     def _own_order_objects(self) -> list[Any]:
         """Return the stream or the samplers, unless they are all PyTorch's."""
-        owners = [self.dataset] if self.is_stream else [self._batch_sampler, self._sampler]
+        owners = [self.dataset] if self.is_stream else self.samplers
         return [] if all(type(owner).__module__.startswith(("torch.", "builtins")) for owner in owners) else owners
 
     def follow_sampler(self) -> SamplerState | None:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
 from torch.utils.data import DataLoader
+
+from geartrain.core.task.loader_process import init_loader_worker
 
 _T = TypeVar("_T")
 
@@ -31,6 +34,7 @@ def call_in_worker(function: Callable[[Any], _T], argument: Any, *, timeout: flo
         num_workers=1,
         timeout=timeout,
         multiprocessing_context=context,
+        worker_init_fn=partial(init_loader_worker, None),
         generator=torch.Generator(),  # so that the script's random numbers stay as they are
     )
     return cast(_T, result)

@@ -1,7 +1,7 @@
-"""Finds a sampler whose order no other node can know, because it depends on when the main node evaluates.
+"""Finds a sampler whose order no other node can know, because it depends on what the main node's script draws.
 
-Every pass over a `DataLoader` draws a seed. If the training's sampler draws from the same generator as it goes, an
-evaluation within an epoch changes the batches that follow.
+A job fixes an epoch's order when the epoch begins. A plain loader does not: if its sampler draws random numbers as it
+goes, an evaluation or a callback that uses the same generator changes the batches that follow.
 """
 
 from __future__ import annotations
@@ -11,13 +11,23 @@ import itertools
 import logging
 import sys
 import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 
 from geartrain.attach.data.batch_source import BatchSource
-from geartrain.attach.data.dataset_probe import call_in_worker
+from geartrain.attach.data.dataset_probe import call_in_worker, examine_dataset
 from geartrain.common.errors import StrategyError
+from geartrain.core.task.own_generators import (
+    OwnGenerator,
+    find_generators,
+    fork_generators,
+    global_generators,
+    script_generators,
+)
 from geartrain.pool.environment import may_train_alone
 
 logger = logging.getLogger(__name__)
@@ -29,32 +39,53 @@ _DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropo
 
 
 def check_order_can_be_shared(source: BatchSource, model: nn.Module) -> None:
-    """Raise `StrategyError` for such a sampler, if the script may train alone. Call if it may evaluate in an epoch."""
+    """Raise `StrategyError` for such a sampler, if the script may train alone.
+
+    A script with dropout or augmentation passes. Its nodes draw their own noise, and another shuffle is more of that.
+    """
     if source.is_stream or source.has_usual_sampler or not may_train_alone():
         return
     if any(isinstance(layer, _DROPOUTS) and layer.p > 0 for layer in model.modules()):
-        return  # its masks differ between nodes, so that another shuffle is only more of that noise
+        return
+    loader = source.loader
     try:
         # A pass may change the sampler and its dataset, and a spawned process would run the script again.
-        draws = call_in_worker(_draws_within_epoch, source, timeout=_TIMEOUT, context="fork")
+        rows = call_in_worker(_first_rows_if_disturbed, source, timeout=_TIMEOUT, context="fork")
     except Exception:  # for example, it uses a GPU
         logger.debug("The sampler cannot be read in a forked process", exc_info=True)
         return
-    if draws:
+    if rows and not examine_dataset(partial(_is_augmented, rows, loader.collate_fn), source.dataset, loader):
         raise StrategyError(
-            "the sampler draws random numbers within an epoch, from a generator that evaluations use too.\n"
-            "  give it a torch.Generator of its own"
+            "the sampler draws random numbers within an epoch, from a generator that other code can use too.\n"
+            "  draw all of an epoch's batches before the first, or create a generator inside the sampler"
         )
 
 
-def _draws_within_epoch(source: BatchSource) -> bool:
+def _first_rows_if_disturbed(source: BatchSource) -> list[Any]:
+    """Return the first batch if the later ones draw from a generator that the script can reach without the sampler."""
     sys.stdout = sys.stderr = io.StringIO()  # the sampler may print
-    generators = {torch.default_generator, source.loader.generator or torch.default_generator}
-    batches = iter(source.loader.batch_sampler)
-    next(batches, None)
-    states = {generator: generator.get_state() for generator in generators}
+    shared = [*_all_global_generators(), *script_generators(source.loader, without=source.samplers)]
+    batches = iter(source.samplers[0])
+    first = list(next(batches, ()))
+    before = _checksums(shared)
     deadline = time.monotonic() + _MAX_SECONDS
     for _ in itertools.islice(batches, _MAX_BATCHES):
         if time.monotonic() > deadline:
             break
-    return not all(torch.equal(generator.get_state(), state) for generator, state in states.items())
+    return first if _checksums(shared) != before else []
+
+
+def _is_augmented(rows: Sequence[Any], collate: Callable[[list[Any]], Any], dataset: Any) -> bool:
+    generators = [*_all_global_generators(), *find_generators([dataset, collate])]
+    with fork_generators(generators, seed=0):
+        before = _checksums(generators)
+        collate([dataset[row] for row in rows])
+        return _checksums(generators) != before
+
+
+def _all_global_generators() -> list[OwnGenerator]:
+    return [OwnGenerator(torch.default_generator), *global_generators()]
+
+
+def _checksums(generators: Sequence[OwnGenerator]) -> list[int]:
+    return [each.checksum() for each in generators]

@@ -125,8 +125,8 @@ def fork_generators(generators: Sequence[OwnGenerator], seed: int) -> Iterator[N
             each.set_state(state)
 
 
-def script_generators(*roots: Any) -> list[OwnGenerator]:
-    """Return those that `roots` and the variables of all callers lead to."""
+def script_generators(*roots: Any, without: Iterable[Any] = ()) -> list[OwnGenerator]:
+    """Return those that `roots` and the variables of all callers lead to, and not by way of `without`."""
     variables: list[Any] = []
     frame = inspect.currentframe()
     while frame is not None:
@@ -135,7 +135,7 @@ def script_generators(*roots: Any) -> list[OwnGenerator]:
             variables += _local_values(frame)
             variables += [] if _is_installed(name) else frame.f_globals.values()
         frame = frame.f_back
-    return find_generators([*roots, *variables])
+    return find_generators([*roots, *variables], without=without)
 
 
 def find_generators(roots: Iterable[Any], *, without: Iterable[Any] = ()) -> list[OwnGenerator]:
