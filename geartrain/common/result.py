@@ -8,10 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
-
-from rich.console import Console
-from rich.table import Table
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.output_files import (
@@ -26,6 +23,8 @@ from geartrain.common.terminal_text import wrap_text
 
 if TYPE_CHECKING:
     import pandas
+    from rich.console import Console
+    from rich.table import Table
 
 
 @dataclass(frozen=True)
@@ -52,7 +51,7 @@ class Paragraph:
         return wrap_text(self.text, f"{self.label:<9} " if self.label else "")
 
 
-DisplayItem = Table | Paragraph
+DisplayItem: TypeAlias = "Table | Paragraph"
 
 
 class Result(ABC):
@@ -114,7 +113,7 @@ class Result(ABC):
             details: Include the tables and columns of `details()`.
         """
         render: Callable[[Table], str] = load_renderer("latex_table")
-        return "\n".join(render(item) for item in self.display_items(details) if isinstance(item, Table))
+        return "\n".join(render(item) for item in self.display_items(details) if not isinstance(item, Paragraph))
 
     def save(self, folder: str | Path, *, overwrite: bool = False) -> Path:
         """Write this result as JSON and CSV, along with any other files it has, and return the folder.
@@ -146,7 +145,7 @@ class Result(ABC):
 def print_display_items(console: Console, parts: Iterable[DisplayItem]) -> None:
     """Print tables and paragraphs, wrapped to 80 columns."""
     for part in parts:
-        if isinstance(part, Table):
+        if not isinstance(part, Paragraph):
             print_table(console, part)
         else:
             console.print(
@@ -160,6 +159,8 @@ def print_display_items(console: Console, parts: Iterable[DisplayItem]) -> None:
 
 def as_text(parts: Iterable[DisplayItem]) -> str:
     """Render tables and paragraphs as plain text."""
+    from rich.console import Console  # see `table_format` for why not above
+
     file = io.StringIO()
     print_display_items(
         Console(file=file, force_jupyter=False, color_system=None, emoji=False, highlight=False),

@@ -1,18 +1,22 @@
-"""Builds tables and prints them with Rich, without cutting any value."""
+"""Builds tables and prints them with Rich, without cutting any value.
+
+Rich is imported on first use. Its import draws from Python's global generator, and `auto` loads this module into users'
+scripts, whose shuffles would change.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-
-from rich import box
-from rich.console import Console
-from rich.measure import Measurement, measure_renderables
-from rich.table import Table
-from rich.text import Text
+from typing import TYPE_CHECKING
 
 from geartrain.common.terminal_text import TERMINAL_WIDTH, escape_control_characters, wrap_text
 from geartrain.common.units import format_time
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.measure import Measurement
+    from rich.table import Table
 
 _COLUMN_GAP = 2  # the padding, and the box's blank divider
 _MIN_WRAPPED_WIDTH = 18
@@ -47,6 +51,8 @@ def build_table(
         values: Right-aligned columns.
         groups: A key for each row. Groups are separated by a blank line, unless each has only one row.
     """
+    from rich.table import Table
+
     columns = {header: cells for header, cells in {**labels, **values}.items() if set(cells) - {"-"}}
     table = Table(title=title)
     for header in columns:
@@ -62,6 +68,11 @@ def print_table(console: Console, table: Table) -> None:
 
     Rich's own fitting to the terminal would shorten or drop cells, so it gets each column's width and no limit.
     """
+    from rich import box
+    from rich.measure import measure_renderables
+    from rich.table import Table
+    from rich.text import Text
+
     if table.title:
         console.print(wrap_text(str(table.title)), markup=False, emoji=False, highlight=False, soft_wrap=True)
     if not table.columns:
@@ -69,7 +80,8 @@ def print_table(console: Console, table: Table) -> None:
     if table.title:
         console.print()
     options = console.options.update_width(_UNLIMITED_WIDTH)
-    columns = [[_cell_text(cell) for cell in (column.header, *column.cells)] for column in table.columns]
+    # Rich does not read a `Text` as markup.
+    columns = [[Text(_cell_text(cell)) for cell in (column.header, *column.cells)] for column in table.columns]
     widths = _fit_widths([measure_renderables(console, options, cells) for cells in columns])
 
     fits_only_if_tight = sum(widths) + len(widths) - 1 <= TERMINAL_WIDTH < sum(widths) + _COLUMN_GAP * (len(widths) - 1)
@@ -85,9 +97,8 @@ def print_table(console: Console, table: Table) -> None:
         console.print(line, soft_wrap=True)
 
 
-def _cell_text(cell: object) -> Text:
-    """Return a cell as `Text`, which Rich does not read as markup."""
-    return Text(_BETWEEN_OPTIONS.sub(_BREAK, escape_control_characters(str(cell))))
+def _cell_text(cell: object) -> str:
+    return _BETWEEN_OPTIONS.sub(_BREAK, escape_control_characters(str(cell)))
 
 
 def _fit_widths(columns: Sequence[Measurement]) -> list[int]:

@@ -7,9 +7,7 @@ from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Literal
-
-from rich.table import Table
+from typing import TYPE_CHECKING, Any, Literal
 
 from geartrain.common.number_format import format_duration, format_number, format_workers
 from geartrain.common.options import on_command_line
@@ -34,6 +32,9 @@ from geartrain.simulator.prediction.error_range import (
 from geartrain.simulator.prediction.run_spec import ChosenRun, RunSpec, SearchesLayout
 from geartrain.simulator.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.strategies import parse
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 Estimator = Literal["analytical model", "simulated"]
 
