@@ -289,11 +289,11 @@ class BatchSource:
         current = read_step()
         if not current:
             raise StrategyError(f"the loader has no batch in epoch {epoch}; check its dataset and drop_last")
-        shuffled = order_checksum(state)
+        shuffled = self._sampler_checksum(state)
         while following := read_step():
             yield StepSamples(batches=current, num_next_batches=len(following))
             current = following
-        has_last_draw = is_usual and order_checksum(state) != shuffled
+        has_last_draw = is_usual and self._sampler_checksum(state) != shuffled
         if order is None:
             state = self.current_order()
         elif len(state) < len(self.generators):  # all nodes must make the same guess
@@ -307,10 +307,15 @@ class BatchSource:
         """
         if not last.has_last_draw or last.next_order is None:
             return
-        generator = self._sampler.generator
-        has_drawn = torch.equal(generator.get_state(), last.next_order[self.generators.index(generator)].cpu())
-        if not has_drawn:  # otherwise a plain loader has, or the process that wrote a checkpoint
-            torch.randperm(len(self._sampler), generator=generator, device="cpu")
+        # A plain loader may have drawn it already, or the process that wrote a checkpoint.
+        if self._sampler_checksum(self.current_order()) != self._sampler_checksum(last.next_order):
+            torch.randperm(len(self._sampler), generator=self._sampler.generator, device="cpu")
+
+    def _sampler_checksum(self, order: SampleOrder) -> int | None:
+        """Cover only the sampler's `generator`, since another thread may draw from the global ones at any time."""
+        own = getattr(self._sampler, "generator", None)
+        states = [state for generator, state in zip(self.generators, order, strict=False) if generator is own]
+        return order_checksum(states) if states else None
 
     @property
     def has_usual_sampler(self) -> bool:
