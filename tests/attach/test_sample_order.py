@@ -54,7 +54,8 @@ def train(attach, make_loader, evaluation_steps, *, saved=None, save_step=None):
     job = attach(model, optimizer)
     torch.manual_seed(0)
     loader = job.shard(make_loader(generator), coupled_loss=False)
-    step, checkpoint = 0, None
+    step = 0
+    checkpoint = None
     if saved is not None:
         model.load_state_dict(saved[0])
         job.load_state_dict(saved[1])
@@ -117,7 +118,6 @@ UNDISTURBED = {
     "its own generator": lambda: drawing_loader(BATCH, np.random.default_rng(0).permutation),
     "augmentation": lambda: drawing_loader(BATCH, dataset=Augmented()),
     "a random collator": lambda: drawing_loader(BATCH, collate_fn=lambda rows: torch.rand(len(rows))),
-    "an error": lambda: drawing_loader(BATCH, lambda size: 1 / 0),
 }
 
 
@@ -137,6 +137,14 @@ def test_only_a_sampler_that_others_can_disturb_is_refused_and_the_test_leaves_n
         check_order_can_be_shared(source, model)
     assert [each.checksum() for each in generators] == checksums
     assert not getattr(loader.sampler, "passes", []) and capfd.readouterr().out == ""
+
+
+def test_a_sampler_that_cannot_be_tested_is_refused(monkeypatch):
+    monkeypatch.setenv(END_FILE_VARIABLE, os.devnull)
+    monkeypatch.setenv(ALONE_VARIABLE, "1")
+    source = BatchSource(drawing_loader(BATCH, lambda size: 1 / 0), 1)
+    with pytest.raises(StrategyError, match="cannot be tested"):
+        check_order_can_be_shared(source, nn.Identity())
 
 
 def own_loop(is_attached):

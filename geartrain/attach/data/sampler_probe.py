@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import io
 import itertools
-import logging
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -30,8 +29,6 @@ from geartrain.core.task.own_generators import (
 )
 from geartrain.pool.environment import may_train_alone
 
-logger = logging.getLogger(__name__)
-
 _MAX_BATCHES = 100_000
 _MAX_SECONDS = 1.0  # after the first batch
 _TIMEOUT = 20.0
@@ -39,7 +36,7 @@ _DROPOUTS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.AlphaDropo
 
 
 def check_order_can_be_shared(source: BatchSource, model: nn.Module) -> None:
-    """Raise `StrategyError` for such a sampler, if the script may train alone.
+    """Raise `StrategyError` for such a sampler or one that cannot be tested, if the script may train alone.
 
     A script with dropout or augmentation passes. Its nodes draw their own noise, and another shuffle is more of that.
     """
@@ -51,9 +48,11 @@ def check_order_can_be_shared(source: BatchSource, model: nn.Module) -> None:
     try:
         # A pass may change the sampler and its dataset, and a spawned process would run the script again.
         rows = call_in_worker(_first_rows_if_disturbed, source, timeout=_TIMEOUT, context="fork")
-    except Exception:  # for example, it uses a GPU
-        logger.debug("The sampler cannot be read in a forked process", exc_info=True)
-        return
+    except Exception as error:  # for example, it uses a GPU
+        raise StrategyError(
+            "the sampler fails or hangs in a forked process, so its order cannot be tested.\n"
+            "  let it draw on the CPU, or use one of PyTorch's samplers"
+        ) from error
     if rows and not examine_dataset(partial(_is_augmented, rows, loader.collate_fn), source.dataset, loader):
         raise StrategyError(
             "the sampler draws random numbers within an epoch, from a generator that other code can use too.\n"
